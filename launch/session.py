@@ -34,7 +34,7 @@ from decentral.launch.hosts.probe import facts
 from decentral.launch.hosts.remote import spawn
 from decentral.launch.hosts.requirements import check_facts, preflight
 from decentral.launch.hosts.spread import Spread, takers, told
-from decentral.launch.hosts.user_modules import admit, differences, own_modules
+from decentral.launch.hosts.user_modules import OwnModules, admit, differences, own_modules
 from decentral.launch.jobs import Jobs, made_ready
 from decentral.launch.plan.plan import check_hosts
 from decentral.launch.plan.study import Study, study_of
@@ -54,6 +54,7 @@ from decentral.launch.worker.interruption import Interruption
 from decentral.tasks.storage import data_folder
 
 if TYPE_CHECKING:
+    from decentral.launch.executors.cluster import ClusterExecutor
     from decentral.results.answer import Brief
 
 ExecutorName: TypeAlias = Literal["processes", "inline"]
@@ -116,15 +117,12 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
         display: hears of the progress.
 
     Raises:
-        ConfigError: before anything is started or written; or, where only the loaded data can tell, after.
-        PreflightError: this machine lacks something; before anything is started.
+        ConfigError: before anything is copied or written; or, where only the loaded data can tell, after.
+        PreflightError: this machine lacks something; before anything is copied or written.
         RunFailed, Interrupted: after the report of what was measured has been written; ``run_folder`` of the
             exception is where.
     """
-    check_all(study, options.executor)
     experiment = study.experiment
-    if study.tuning is None:
-        return _begin(study, options, display, partial(create_run_folder, options.out, experiment.name))
 
     def place() -> RunFolder:
         above = create_run_folder(options.out, experiment.name)
@@ -133,9 +131,36 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
         (above.path / TUNING).mkdir()
         return RunFolder(above.path / TUNING)
 
-    known = tuned_conditions(experiment)
-    tuned = _begin(study.tuning, replace(options, report=False), display, place, known)
+    with _started_ahead(study.runs, options, display) as fleet:
+        check_all(study, options.executor)
+        if study.tuning is None:
+            alone = partial(create_run_folder, options.out, experiment.name)
+            return _begin(study, options, display, alone, fleet=fleet)
+        known = tuned_conditions(experiment)
+        tuned = _begin(study.tuning, replace(options, report=False), display, place, known, fleet=fleet)
     return _after_tuning(tuned, study, options, display)
+
+
+@contextmanager
+def _started_ahead(
+    runs: Sequence[Run], options: RunOptions, display: Progress
+) -> Iterator[ClusterExecutor | None]:
+    """Agents on other hosts, which start while runs are checked here; None without hosts."""
+    if options.hosts is None:
+        yield None
+        return
+    with closing(_on_hosts(options.hosts, own_modules(run.arm for run in runs), options, display)) as fleet:
+        fleet.start_ahead()
+        yield fleet
+
+
+def _on_hosts(hosts: Hosts, own: OwnModules, options: RunOptions, display: Progress) -> ClusterExecutor:
+    from decentral.launch.executors.cluster import ClusterExecutor
+    from decentral.launch.hosts.deploy import RemoteStarter
+    from decentral.launch.hosts.software import Software
+
+    starter = RemoteStarter(hosts.kind, Software(own, source=data_folder() if options.send_data else None))
+    return ClusterExecutor(hosts, starter, display.note, own, inline=options.executor == "inline")
 
 
 def _after_tuning(tuned: Path, study: Study, options: RunOptions, display: Progress) -> Path:
@@ -168,17 +193,19 @@ def _begin(
     display: Progress,
     place: Callable[[], RunFolder],
     known: Sequence[str] = (),
+    *,
+    fleet: ClusterExecutor | None = None,
 ) -> Path:
     """Run ``study``, which is checked, in the folder that ``place`` makes once nothing hinders it.
 
-    ``known`` is to be told besides what ``notes`` finds.
+    ``known`` is to be told besides what ``notes`` finds; ``fleet`` was started ahead.
     """
     by_torch = left_to_torch(study)
     known, study = [*known, *notes(study, by_torch)], study.by_torch(by_torch)
     experiment = study.experiment
     for note in known:
         display.note(f"NOTE: {note}")
-    with _session(study.runs, options, display) as session:
+    with _session(study.runs, options, display, fleet) as session:
         found = {path: held for arm in experiment.arms for path, held in contents(arm).items()}
         folder = place()
         # A launcher on another machine that sees this folder cannot tell that this one lives.
@@ -232,8 +259,10 @@ def _without_finished(jobs: Sequence[Job], manifest: Manifest, out: Path, displa
 
 
 @contextmanager
-def _session(runs: Sequence[Run], options: RunOptions, display: Progress) -> Iterator[Session]:
-    """What ``runs`` need; signals are heeded inside the block.
+def _session(
+    runs: Sequence[Run], options: RunOptions, display: Progress, fleet: ClusterExecutor | None = None
+) -> Iterator[Session]:
+    """What ``runs`` need, with a ``fleet`` that was started ahead; signals are heeded inside the block.
 
     Raises:
         PreflightError: this machine or a host lacks something.
@@ -254,16 +283,14 @@ def _session(runs: Sequence[Run], options: RunOptions, display: Progress) -> Ite
             return
         from decentral.launch.executors.cluster import ClusterExecutor
         from decentral.launch.executors.forked import ForkingStarter, can_fork
-        from decentral.launch.hosts.deploy import RemoteStarter
-        from decentral.launch.hosts.software import Software
 
         own = own_modules(run.arm for run in runs)
         if options.hosts is None:
             fleet = ClusterExecutor(starter=ForkingStarter(own.folders) if can_fork() else None, own=own)
-        else:
-            software = Software(own, source=data_folder() if options.send_data else None)
-            starter = RemoteStarter(options.hosts.kind, software)
-            fleet = ClusterExecutor(options.hosts, starter, display.note, own, inline=inline)
+        elif fleet is None or fleet.own != own:  # the user's modules import others when they are tried
+            if fleet is not None:
+                fleet.close()
+            fleet = _on_hosts(options.hosts, own, options, display)
         with closing(fleet):
             fleet.start(interruption)  # agents import torch while folder and manifest are made
             here: HostFacts = {"localhost": facts(options.out)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from itertools import count
@@ -70,13 +71,36 @@ class ClusterExecutor(Executor):
         """``_room`` by host and arm: it is asked for before every run, for all arms."""
         self._starter = starter or LocalStarter(own.folders)
         self._tell = tell
-        self._own = own
+        self.own = own
+        self._ahead: Future[dict[str, AgentConnection]] | None = None
+        self._starting = ThreadPoolExecutor(1)
+        """What it starts ends with its thread, which therefore lasts until ``close``."""
         self._lines: dict[str, AgentConnection] = {}
         self._problems: list[str] = []
         """Why hosts of these lines cannot be used; several jobs may ask."""
         self._heartbeat = ExitStack()
         self._numbers = count(1)
         self._running: dict[int, JobLoop] = {}
+
+    def start_ahead(self) -> None:
+        """Let agents start while the caller goes on, unless something must be brought to a host first.
+
+        They do nothing before ``start``, which also raises what went wrong here. Only once, before that.
+        """
+
+        def connect() -> dict[str, AgentConnection]:
+            return self._connect() if self._starter.prepared(self._hosts.hosts) else {}
+
+        self._ahead = self._starting.submit(connect)
+
+    def _connect(self) -> dict[str, AgentConnection]:
+        lines = {}
+        with ExitStack() as unless_all:
+            for host in self._hosts.hosts:
+                lines[host.name] = AgentConnection(host, self._starter)
+                unless_all.callback(lines[host.name].close, time.monotonic())
+            unless_all.pop_all()
+        return lines
 
     def start(self, interruption: Interruption | None = None) -> None:
         """Bring what is missing to the hosts and start the agents, which import torch meanwhile.
@@ -89,15 +113,19 @@ class ClusterExecutor(Executor):
             return
         try:
             with nullcontext() if interruption is None else interruption.calling(self._starter.cancel):
-                self._starter.prepare(self._hosts.hosts, self._tell)
+                ahead, self._ahead = self._ahead, None
+                self._lines = {} if ahead is None else ahead.result()
+                if not self._lines:
+                    self._starter.prepare(self._hosts.hosts, self._tell)
         except PreflightError:
             if interruption is None or not interruption.count:
                 raise
         if interruption is not None and interruption.count:
             raise Interrupted("interrupted by the user")
+        self._lines = self._lines or self._connect()
         for host in self._hosts.hosts:
-            line = self._lines[host.name] = AgentConnection(host, self._starter)
-            modules = () if host.local else self._own.imports
+            line = self._lines[host.name]
+            modules = () if host.local else self.own.imports
             about = (self._hosts.only(host.name) if self._inline else self._hosts).network_of(host)
             line.write(
                 protocol.Settle(host.name, host.folder or FOLDER, modules, **about, inline=self._inline)
@@ -295,11 +323,16 @@ class ClusterExecutor(Executor):
         """End all agents and all that they forked; wait for them."""
         self._heartbeat.close()
         lines, self._lines, self._problems = self._lines, {}, []
+        by_s = time.monotonic() + END_S  # one deadline for all
+        if self._ahead is not None:  # its agents have nothing to tidy up
+            ahead, self._ahead, by_s = self._ahead, None, 0.0
+            self._starter.cancel()
+            lines = {} if ahead.exception() else ahead.result()
         for line in lines.values():
             line.hang_up()
-        by_s = time.monotonic() + END_S  # one deadline for all
         for line in lines.values():
             line.close(by_s)
+        self._starting.shutdown()
 
     def _drop_lost(self, job: Job, display: Progress) -> None:
         """Go on without the hosts that were lost, where their nodes may run elsewhere.

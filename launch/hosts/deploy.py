@@ -69,6 +69,11 @@ class Place:
         return [*([self.code] if self.copied else ()), *([self.packages] if self.packages else ())]
 
     @property
+    def agent(self) -> list[str]:
+        """The command of an agent there."""
+        return remote.agent_command(self.python, self.code, self.environment)
+
+    @property
     def environment(self) -> dict[str, str]:
         """What an agent there must find in its environment, beside what every agent must."""
         return {
@@ -178,14 +183,16 @@ class RemoteStarter(remote.LocalStarter):
         self.places: dict[str, Place] = {}  # by host, from ``prepare`` on
         self._running: set[subprocess.Popen[bytes]] = set()
         self._cancelled = False
+        self._begun: dict[str, remote.ProbeConnection] = {}
+        """Probes that have become agents, by host."""
 
     def start(self, host: Host, log: BinaryIO) -> subprocess.Popen[bytes]:
         """As of ``LocalStarter``, after ``prepare``; from a thread that lives as long as the child may."""
         if host.local:
             return super().start(host, log)
-        place = self.places[host.name]
-        agent = remote.agent_command(place.python, place.code, place.environment)
-        return remote.spawn(self._kind.reach(host, agent), stderr=log)
+        if host.name in self._begun:
+            return self._begun.pop(host.name).hand_over(log)
+        return remote.spawn(self._kind.reach(host, self.places[host.name].agent), stderr=log)
 
     def cancel(self) -> None:
         """As of ``LocalStarter``, within 2 s, also before ``prepare`` has begun."""
@@ -194,14 +201,21 @@ class RemoteStarter(remote.LocalStarter):
 
     def prepare(self, hosts: Sequence[Host], tell: Callable[[str], None]) -> None:
         """Bring code, packages and, if asked, data to all hosts at once, each only what it lacks."""
+        self._prepare(hosts, tell, brings=True)
+
+    def prepared(self, hosts: Sequence[Host]) -> bool:
+        """As of ``LocalStarter``."""
+        return self._prepare(hosts, lambda _: None, brings=False)
+
+    def _prepare(self, hosts: Sequence[Host], tell: Callable[[str], None], *, brings: bool) -> bool:
         others = [host for host in hosts if not host.local]
         if not others:
-            return
+            return True
         software = self._software
-        questions = {host.name: software.question(self._kind, host) for host in others}
-        with ThreadPoolExecutor(AT_ONCE) as pool, remote.probes(self._kind, others) as lines:
+        with ThreadPoolExecutor(AT_ONCE) as pool, remote.probes(self._kind, others, patient=brings) as lines:
             for line in lines.values():
                 self._note(line.process)
+            questions = {host.name: software.question(self._kind, host) for host in others}
 
             def look(host: Host) -> Plan:
                 answer = lines[host.name].ask("look", **questions[host.name])
@@ -211,6 +225,10 @@ class RemoteStarter(remote.LocalStarter):
                 with closing(lines[host.name]) as line:  # which holds a lock that others may wait for
                     return self._bring(plans[host.name], line)
 
+            def begin(host: Host) -> None:
+                self._bring(plans[host.name], lines[host.name])
+                lines[host.name].become(plans[host.name].place.agent)
+
             plans = _each(pool, look, others)
             versions: dict[str, Mapping[str, str]]
             versions = {host.name: software.versions for host in hosts if host.local}
@@ -218,11 +236,18 @@ class RemoteStarter(remote.LocalStarter):
             problems = [f"host {name}: {text}" for name, plan in plans.items() for text in plan.problems]
             if problems := problems or differing(versions):  # before anything is brought, which takes minutes
                 raise PreflightError("\n".join(problems))
-            for told in _announced(list(plans.values()), software):
-                tell(told)
-            for told in chain.from_iterable(_each(pool, bring, others).values()):
-                tell(told)
+            if brings:
+                for told in _announced(list(plans.values()), software):
+                    tell(told)
+                for told in chain.from_iterable(_each(pool, bring, others).values()):
+                    tell(told)
+            elif any(plan.copies or plan.pip for plan in plans.values()):
+                return False
+            else:
+                _each(pool, begin, others)
+                self._begun = {host.name: lines.pop(host.name) for host in others}
         self.places = {name: plan.place for name, plan in plans.items()}
+        return True
 
     def _bring(self, plan: Plan, line: remote.ProbeConnection) -> list[str]:
         """Do what ``plan`` says; returns what is to be told of it."""

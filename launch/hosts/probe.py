@@ -17,6 +17,7 @@ import json
 import math
 import os
 import platform
+import re
 import resource
 import select
 import shutil
@@ -32,12 +33,10 @@ import time
 from bisect import bisect
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from itertools import chain, repeat
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Any, NamedTuple
 
 MARK = "decentral-probe "
 """Stands before every answer, as login shells print what they like."""
@@ -73,7 +72,10 @@ def versions(packages: Iterable[str]) -> dict[str, str]:
     found = {}
     for name in packages:
         with suppress(importlib.metadata.PackageNotFoundError):
-            found[name] = importlib.metadata.version(name)
+            package = importlib.metadata.distribution(name)
+            # ``version`` parses all that the file has, which is a package's whole README.
+            told = re.search(r"^Version: *(\S+)", package.read_text("METADATA") or "", re.MULTILINE)
+            found[name] = told[1] if told else package.version
     return found
 
 
@@ -122,8 +124,7 @@ def facts(folder: Path) -> dict[str, Any]:
 # -- control groups
 
 
-@dataclass(frozen=True)
-class Level:
+class Level(NamedTuple):
     """One memory cgroup; None where it has no limit, or where something is unknown."""
 
     limit_bytes: int | None
@@ -525,6 +526,8 @@ def measure(request: dict[str, Any]) -> dict[str, Any]:
     To several it sends at once; the rate is then that of all, and the round trip the longest. It takes
     ``for_s``, if that is given, so that several hosts can measure at once; else as long as it needs.
     """
+    from concurrent.futures import ThreadPoolExecutor  # few requests need it
+
     to = request["to"]
     try:
         with ExitStack() as ends, ThreadPoolExecutor(len(to)) as pool:
@@ -602,6 +605,17 @@ def _answers(connection: socket.socket) -> bytes:
     return answers
 
 
+def become(request: dict[str, Any]) -> dict[str, Any]:
+    """Answer, and go on as ``command`` once there is more to read: the launcher has the answer then."""
+    _answer({})
+    select.select([0], [], [])
+    os.execvp(request["command"][0], request["command"])
+
+
+def _answer(answer: Mapping[str, Any]) -> None:
+    print(f"{MARK}{json.dumps(answer)}", flush=True)
+
+
 def _end_with_the_line() -> None:
     """End this process and what it runs once the launcher is gone."""
     line = select.poll()
@@ -613,7 +627,7 @@ def _end_with_the_line() -> None:
 def main() -> None:
     """Answer requests, in a process group of its own, until there are no more."""
     threading.Thread(target=_end_with_the_line, daemon=True).start()
-    operations = {one.__name__: one for one in (look, use, precompile, install, listen, measure)}
+    operations = {one.__name__: one for one in (look, use, precompile, install, listen, measure, become)}
     print(flush=True)  # ends a line that a login shell left open
     for line in sys.stdin.buffer:
         request = json.loads(line)
@@ -621,7 +635,7 @@ def main() -> None:
             answer = operations[request["do"]](request)
         except OSError as error:
             answer = {"failed": request["do"], "said": f"{error.filename}: {error.strerror}"}
-        print(f"{MARK}{json.dumps(answer)}", flush=True)
+        _answer(answer)
 
 
 if __name__ == "__main__":

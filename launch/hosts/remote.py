@@ -86,6 +86,7 @@ ENVIRONMENT = {
     "MKL_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # else products on a GPU differ from run to run
+    "PYDANTIC_DISABLE_PLUGINS": "1",  # else it reads a file of every package that is installed
 }
 """What an agent must find in its environment when it starts."""
 
@@ -118,8 +119,15 @@ class LocalStarter:
             PreflightError: names every host where it cannot be done, and why.
         """
 
+    def prepared(self, hosts: Sequence[Host]) -> bool:
+        """Whether no host lacks anything; else ``prepare`` must bring it. Raises what that does.
+
+        If none does, ``start`` must follow for all; this thread must live as long as their agents may.
+        """
+        return True
+
     def cancel(self) -> None:
-        """Make ``prepare`` fail soon; called by the signal handler of the thread that is in it."""
+        """Make ``prepare`` fail soon; called by a signal handler or by another thread."""
 
     def start(self, host: Host, log: BinaryIO) -> subprocess.Popen[bytes]:
         """Start the agent of ``host`` as ``spawn`` does; returns at once, also where it cannot be reached.
@@ -162,14 +170,14 @@ class Unreachable(Exception):
 class ProbeConnection:
     """A conversation with the probe on one host; not to be used by two threads at once.
 
-    To be made in a thread that lives as long as the line may (``spawn``).
+    To be made in a thread that lives as long as the line may (``spawn``); ``patient`` as in ``Kind.reach``.
     """
 
-    def __init__(self, kind: Kind, host: Host) -> None:
+    def __init__(self, kind: Kind, host: Host, *, patient: bool = True) -> None:
         self._kind, self._host = kind, host
         program = Path(probe.__file__).read_bytes()
         start = ["sh", "-c", _FIND, "sh", _NEW_ENOUGH, _START, str(len(program)), *kind.pythons(host)]
-        command = start if host.local else kind.reach(host, start, patient=True)
+        command = start if host.local else kind.reach(host, start, patient=patient)
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115  closed by close()
         self.process = spawn(command, stderr=self._stderr)
         self._send(program)
@@ -204,6 +212,21 @@ class ProbeConnection:
         said = last_words(self._stderr) or printable(other).strip()
         raise Unreachable(explain(self._kind, self._host, how, said))
 
+    def become(self, command: Sequence[str]) -> None:
+        """Have ``command`` run in the place of the probe, which saves a login.
+
+        Raises:
+            Unreachable: as ``ask``.
+        """
+        self.ask("become", command=command)
+        self._send(b"\n")
+
+    def hand_over(self, log: BinaryIO) -> subprocess.Popen[bytes]:
+        """The process, which is the caller's from now on; ``log`` becomes the file that it prints into."""
+        with self._stderr:
+            os.dup2(self._stderr.fileno(), log.fileno(), inheritable=False)
+        return self.process
+
     def close(self) -> None:
         """End the line and, with its input, the probe."""
         with suppress(BrokenPipeError), self.process:
@@ -218,12 +241,16 @@ class ProbeConnection:
 
 
 @contextmanager
-def probes(kind: Kind, hosts: Sequence[Host]) -> Iterator[dict[str, ProbeConnection]]:
-    """A conversation with each of ``hosts``, by its name; they end with the block, or with this thread."""
+def probes(
+    kind: Kind, hosts: Sequence[Host], *, patient: bool = True
+) -> Iterator[dict[str, ProbeConnection]]:
+    """A conversation with each of ``hosts``, by its name; they end with this thread, and with the block
+    unless they are taken out.
+    """
     lines: dict[str, ProbeConnection] = {}
     try:
         for host in hosts:
-            lines[host.name] = ProbeConnection(kind, host)
+            lines[host.name] = ProbeConnection(kind, host, patient=patient)
         yield lines
     finally:
         end(*(line.process for line in lines.values()))  # all within 2 s
