@@ -124,7 +124,8 @@ def interval(seeds: Floats) -> tuple[float, float]:
 
 def _exact(shown: Any) -> Any:
     """Without the last digits, in which models of single precision differ by the order of sums alone."""
-    return np.vectorize(lambda number: float(f"{number:.6g}"), otypes=[float])(np.round(shown, 9))
+    rounded = np.round(shown, 9)
+    return np.array([float(f"{number:.6g}") for number in rounded.ravel().tolist()]).reshape(rounded.shape)
 
 
 def _shown(seeds: Floats) -> Floats:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import base64
+import gc
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from functools import cache
 from itertools import repeat
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
-from jinja2 import Environment, FileSystemLoader, StrictUndefined
+from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
 
 from decentral.errors import DecentralError
 from decentral.files import write_whole
@@ -34,7 +36,7 @@ from decentral.results.figures import Plot, plots, reading
 from decentral.results.metrics import INTERVAL_SEEDS, LEAKAGE, final_rows, rounds_range, target_of
 from decentral.results.quantities import DASH, MINUS, difference, quantities, target_shown
 from decentral.results.read import NOT_CHECKED, NOT_TRUSTWORTHY, Job, Run, count_of, read_run
-from decentral.results.style import Format, encode, split_of
+from decentral.results.style import Format, encode, new_figure, split_of
 from decentral.results.tables import Cell, Table, words
 
 FORMATS: tuple[Format, ...] = ("pdf", "png")
@@ -62,17 +64,24 @@ def write_report(folder: Path, also: Format | None = None) -> Run:
     write_whole(folder / "summary.csv", summary(run).to_csv(index=False).encode())
     kept = {path.suffix.removeprefix(".") for path in (folder / "figures").glob("*.*")}
     kinds: list[Format] = ["svg", *(kind for kind in FORMATS if kind in kept or kind == also)]
-    images = []
     # Forked processes have the run without its being sent to them.
     with ProcessPoolExecutor(core_count(), get_context("fork"), _keep, (run,)) as pool:
         planned = plots(run)
-        for plot, files in zip(planned, pool.map(_draw, range(len(planned)), repeat(kinds)), strict=True):
-            for kind, content in files.items():
-                write_whole(folder / "figures" / f"{plot.name}.{kind}", content)
-            if files:
-                images.append((plot, files["svg"]))
-    write_whole(folder / "report.html", render(run, images).encode())
+        drawn = zip(planned, pool.map(_draw, range(len(planned)), repeat(kinds)), strict=True)
+        page = render(run, _saved(drawn, folder / "figures"))
+    write_whole(folder / "report.html", page.encode())
     return run
+
+
+def _saved(
+    drawn: Iterable[tuple[Plot, Mapping[Format, bytes]]], folder: Path
+) -> Iterator[tuple[Plot, bytes]]:
+    """Write figures into ``folder``; yields those that there are, as SVG."""
+    for plot, files in drawn:
+        for kind, content in files.items():
+            write_whole(folder / f"{plot.name}.{kind}", content)
+        if files:
+            yield plot, files["svg"]
 
 
 _kept: list[Run] = []
@@ -90,8 +99,8 @@ def _draw(number: int, kinds: Sequence[Format]) -> dict[Format, bytes]:
     return {} if figure is None else {kind: encode(figure, kind) for kind in kinds}
 
 
-def render(run: Run, figures: Sequence[tuple[Plot, bytes]]) -> str:
-    """The report as one HTML document with ``figures`` as SVG; whatever comes from the run is escaped."""
+@cache
+def _template() -> Template:
     environment = Environment(
         loader=FileSystemLoader(_TEMPLATES),
         autoescape=True,
@@ -99,6 +108,14 @@ def render(run: Run, figures: Sequence[tuple[Plot, bytes]]) -> str:
         trim_blocks=True,
         lstrip_blocks=True,
     )
+    return environment.get_template("report.html.j2")
+
+
+def render(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
+    """The report as one HTML document; whatever comes from the run is escaped.
+
+    ``figures``, as SVG, are taken last, so that others can draw them while tables are made.
+    """
     compared = by_result(run, comparison(run))
     first = ["node_avg", "backdoor", "avg_model", "bytes_per_node"]
     elsewhere = {*first, *LEAKAGE}
@@ -114,7 +131,7 @@ def render(run: Run, figures: Sequence[tuple[Plot, bytes]]) -> str:
     ages = tables.staleness_table(run)
     ageless = ages is not None and any(row[2].text == DASH for row in ages.rows)
     verdicts = [said.verdict for said in run.fidelity]
-    return environment.get_template("report.html.j2").render(
+    return _template().render(
         run=run,
         answer=answer(run),
         sent=traffic(run),
@@ -156,7 +173,6 @@ def render(run: Run, figures: Sequence[tuple[Plot, bytes]]) -> str:
         few_seeds=tables.few_seeds(compared),
         differences=differences,
         pairs_note=pairs_note,
-        figures=[(drawn, base64.b64encode(svg).decode()) for drawn, svg in figures],
         differing=words(["key", *tables.file_settings(run)], differing, len(differing[0]))
         if differing
         else None,
@@ -164,6 +180,7 @@ def render(run: Run, figures: Sequence[tuple[Plot, bytes]]) -> str:
         seeds=words(*tables.seed_rows(run), 4),
         traffic=tables.traffic_table(run),
         provenance=tables.provenance(run),
+        figures=[(drawn, base64.b64encode(svg).decode()) for drawn, svg in figures],
     )
 
 
@@ -312,6 +329,9 @@ def main() -> None:
     """
     import scipy.special  # noqa: F401  which intervals need
 
+    _template()
+    encode(new_figure()[0], "svg")  # loads fonts and what writes them
+    gc.freeze()  # else every process that draws looks through all of this, and so copies it
     if not sys.stdin.buffer.readline():
         return
     try:
@@ -319,6 +339,8 @@ def main() -> None:
     except DecentralError as error:
         print(error)
         sys.exit(error.exit_code)
+    finally:
+        gc.freeze()  # and so would this one before it ends
 
 
 if __name__ == "__main__":
