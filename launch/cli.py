@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import json
 import os
@@ -90,7 +91,10 @@ def _root(
 
 def main() -> None:
     """Entry point of the command ``decentral``."""
-    app()
+    try:
+        app()
+    finally:
+        gc.freeze()  # else Python looks through all that is loaded before it ends
 
 
 # How refusals and output reach the terminal
@@ -373,11 +377,14 @@ def run(
     ),
 ) -> None:
     """Run an experiment and compare its arms."""
-    machines = load_chosen_hosts(context)
-    if resume is not None:
-        _go_on(context.params, resume, machines)
+    from decentral.launch.worker.process import importing
+
+    with importing():
+        machines = load_chosen_hosts(context)
+        study = None if resume is not None else load_study(context.params)
+    if study is None:
+        _go_on(context.params, Path(context.params["resume"]), machines)
         return
-    study = load_study(context.params)
     if strict and all(run.arm.run.clock != "wall" for run in study.runs):
         text = "no arm runs under the wall clock, so no link is paced; add --set run.clock=wall or remove it"
         raise typer.BadParameter(text, param_hint="--strict")

@@ -9,7 +9,7 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
@@ -193,13 +193,14 @@ class Workers:
         """How many workers have not ended."""
         return len(self._children)
 
-    def fork(self, processes: Iterable[WorkerProcess], between: Callable[[], None]) -> None:
+    def fork(self, processes: Sequence[WorkerProcess], between: Callable[[], None]) -> None:
         """Fork all ``processes``, then let them begin.
 
         Raises:
             OSError: the host has no more processes, descriptors or memory; none is left then.
         """
-        for words in (TO_WORKER, FROM_TRAINER, FROM_NODE, FROM_TIMEKEEPER):
+        TO_WORKER.prepare()
+        for words in (FROM_TRAINER, FROM_NODE, FROM_TIMEKEEPER) if len(processes) > 1 else ():
             words.prepare()
         collect_garbage()
         give_back_free_memory()  # every fork copies the page tables of what is left

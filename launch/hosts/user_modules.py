@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import json
+import os
 import sys
 import sysconfig
 from collections.abc import Iterable, Mapping, Sequence
@@ -119,9 +120,14 @@ def files_of(place: Path) -> list[str]:
 
     Neither hidden ones nor what Python has compiled.
     """
-    found = [place] if place.is_file() else [path for path in place.rglob("*") if path.is_file()]
-    names = [path.relative_to(place.parent).as_posix() for path in found]
-    return sorted(name for name in names if "/." not in name and "__pycache__" not in name)
+    found = [place.name] if place.is_file() else []
+    for folder, inside, names in os.walk(place):
+        inside[:] = [name for name in inside if not name.startswith(".") and name != "__pycache__"]
+        there = os.path.relpath(folder, place.parent)
+        found += [
+            f"{there}/{name}" for name in names if name[0] != "." and os.path.isfile(f"{folder}/{name}")
+        ]
+    return sorted(found)
 
 
 def admit(arms: Iterable[Arm], folder: Path) -> None:

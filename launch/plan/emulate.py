@@ -22,7 +22,6 @@ from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.worker.inline import InlineRun
 from decentral.launch.worker.interruption import Interruption
 from decentral.launch.worker.workload import load_workload
-from decentral.results.metrics import rate_threshold
 from decentral.simulation.compute import ComputeModel
 from decentral.simulation.presets import Ideal
 from decentral.tasks.synthetic import Untrained
@@ -90,6 +89,8 @@ class Prediction:
     @property
     def uplinks(self) -> Mapping[str, Uplinks]:
         """Uplinks by class: ``fast`` and ``slow`` where rates fall apart, else ``all``."""
+        from decentral.results.metrics import rate_threshold  # imports pandas, which no trial needs
+
         rates_bps = self.rates_bps
         threshold = rate_threshold(np.unique(rates_bps[np.isfinite(rates_bps)]))
         slow = rates_bps < threshold if math.isfinite(threshold) else np.zeros(rates_bps.size, dtype=bool)

@@ -228,17 +228,18 @@ class Progress:
         """On which host which workers of the job are that was started."""
         self._told.hosts = {name: Host(here, self.now()) for name, here in workers.items()}
         self._told.agreed = "starting"
-        self._event()
+        self.tick(changed=len(workers) > 1)
 
     def host(self, name: str, state: str | None, alive: int | None = None) -> None:
         """``state`` is a word or two, such as ``running``; ``alive`` processes live; None: as before."""
         job = self._told
         host = job.hosts[name]
         host.alive = host.alive if alive is None else alive
-        if state is None or state == host.state:
+        before, host.state = host.state, state or host.state
+        # A run that is whole on a host goes through all states within moments; hundreds of them may.
+        if host.state == before or (len(job.hosts) == 1 and state != LOST):
             self.tick()
             return
-        host.state = state
         lines = [f"  {job.host_line(name)}"] if state == LOST else []
         if len(states := job.states()) == 1 and job.agreed not in states:
             (job.agreed,) = states

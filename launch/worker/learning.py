@@ -133,7 +133,7 @@ class LocalLearning:
             PreflightError: a file cannot be written.
         """
         examples, content = self.loaded.examples, BytesIO()
-        kept = np.setdiff1d(np.arange(examples.count), held_out(self.training, examples))
+        kept = np.delete(np.arange(examples.count), held_out(self.training, examples))
         kind = np.min_scalar_type(examples.count)
         np.savez_compressed(content, *(np.searchsorted(kept, shard).astype(kind) for shard in self.shards))
         write_whole(path, content.getbuffer())
@@ -436,7 +436,7 @@ def shards(training: Training, loaded: LoadedTask) -> list[IntArray]:
     if training.untrained:
         return [np.empty(0, dtype=np.int64)] * training.nodes
     examples = loaded.examples
-    kept = np.setdiff1d(np.arange(examples.count), held_out(training, examples))
+    kept = np.delete(np.arange(examples.count), held_out(training, examples))
     labels = None if examples.labels is None else examples.labels[kept]
     groups = None if examples.groups is None else examples.groups[kept]
     remaining = Examples(count=kept.size, labels=labels, groups=groups)

@@ -18,8 +18,11 @@ from decentral.transport.lines import Line
 class AgentLine:
     """A worker's line to its agent, whose end is this process's end; a ``decentral.node.log.Listener``.
 
-    ``tell`` blocks while the agent is busy; ``fileno`` can be read when an order is here.
+    ``tell`` blocks while the agent is busy; ``fileno`` can be read when an order is here. One of many workers
+    gives back the memory that evaluations took; who is ``alone``, with all nodes, needs it again.
     """
+
+    alone = False
 
     def __init__(self, line: Line[ToWorker, FromWorker], progress_table: ProgressTable, worker: int) -> None:
         self._line, self.tell, self.fileno = line, line.send, line.fileno
@@ -33,7 +36,8 @@ class AgentLine:
     def evaluated(self, node: int, round_: int, scores: Scores, time_s: float) -> None:
         """An evaluation is finished."""
         # Not after every round: it saves 3 MB a node, and page faults then cost a tenth of the speed.
-        give_back_free_memory()
+        if not self.alone:
+            give_back_free_memory()
         self.tell(protocol.Evaluated(node, round_, dict(scores), time_s))
 
     def failed(self, error: BaseException) -> None:

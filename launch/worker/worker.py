@@ -139,6 +139,7 @@ class WorkerProcess:
 
     def _run_all(self, agent: AgentLine) -> None:
         assert isinstance(self.workload.learning, LocalLearning)
+        agent.alone = True
         resumed = None if self.order.resume is None else load(self.folder, self.order.resume)
         with Interruption().installed() as interruption, ExitStack() as logs:
             made = begun(
