@@ -17,12 +17,12 @@ from decentral.launch.agent.diagnosis import ExitDiagnosis
 from decentral.launch.agent.workers import Child, fork
 from decentral.launch.executors.executor import Executor, ended_by, readable
 from decentral.launch.progress.display import Progress
-from decentral.launch.protocol import Evaluated, RoundDone
+from decentral.launch.protocol import Evaluated
 from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.worker.inline import begun
 from decentral.launch.worker.interruption import Interruption
 from decentral.launch.worker.learning import check_compiled, fingerprint, load_learning
-from decentral.launch.worker.process import importing
+from decentral.launch.worker.process import ProgressTable, importing
 from decentral.launch.worker.workload import workload_of
 from decentral.node.log import Listener
 from decentral.tasks.base import LoadedTask, Scores
@@ -45,7 +45,7 @@ class InlineExecutor(Executor):
 
         super().__init__()
         self._side_by_side = self.returns_at_once = side_by_side
-        self._running: list[tuple[Job, _Child]] = []
+        self._running: list[tuple[Job, _Child, ProgressTable]] = []
         self._diagnosis = ExitDiagnosis()
         self._tasks: dict[str, LoadedTask] = {}
         # As in a node process, so that the bits agree: sums of several threads are ordered otherwise.
@@ -70,17 +70,19 @@ class InlineExecutor(Executor):
             fingerprint(load_learning(job.run.training, self._tasks))  # tries out how to train, once for all
         display.tick()
 
+        table = ProgressTable(job.arm.nodes)
+
         def body(line: Line[_Told, _Told]) -> None:
             with Interruption().installed() as signals:
                 signal.pthread_sigmask(signal.SIG_SETMASK, heeded)
-                outcome = self._run(job, _Telling(line), signals)
+                outcome = self._run(job, _Telling(line, table), signals)
             line.send(_Ended(outcome))
 
         # A signal that comes before the process heeds it waits until it does.
         heeded = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
         try:
-            private = [child.line.fileno() for _, child in self._running]
-            self._running.append((job, fork(body, _TOLD, _TOLD, private)))
+            private = [child.line.fileno() for _, child, _ in self._running]
+            self._running.append((job, fork(body, _TOLD, _TOLD, private), table))
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, heeded)
 
@@ -88,7 +90,7 @@ class InlineExecutor(Executor):
         """End those that run; numerical libraries get back their threads, and the process its limit."""
         import torch
 
-        for _, child in self._running:
+        for _, child, _ in self._running:
             child.end()
         self._running = []
         self._one_thread.unregister()
@@ -115,20 +117,23 @@ class InlineExecutor(Executor):
             return Outcome("done", lost=tuple(made.lost))
 
     def _turn(self, display: Progress, interruption: Interruption) -> None:
-        ready = readable([interruption, *(child.line for _, child in self._running)], _TICK_S)
+        ready = readable([interruption, *(child.line for _, child, _ in self._running)], _TICK_S)
         if interruption in ready:
             interruption.drain()
             number = signal.SIGTERM if interruption.count == 1 else signal.SIGKILL  # first they end in order
-            for _, child in self._running:
+            for _, child, _ in self._running:
                 child.kill(number)
-        for job, child in [(job, child) for job, child in self._running if child.line in ready]:
-            if outcome := self._hear(job, child, display, interruption):
-                self._running.remove((job, child))
+        for job, child, table in list(self._running):
+            display.attend(job.arm.name, job.seed)
+            for news in table.news():
+                display.progress(*news)
+            if child.line in ready and (outcome := self._hear(child, display, interruption)):
+                self._running.remove((job, child, table))
                 self._over.append((job, outcome))
         display.tick()
 
-    def _hear(self, job: Job, child: _Child, display: Progress, interruption: Interruption) -> Outcome | None:
-        """Pass on what the process of ``job`` tells; its outcome once it is over."""
+    def _hear(self, child: _Child, display: Progress, interruption: Interruption) -> Outcome | None:
+        """Pass on what the process of a job tells; its outcome once it is over."""
         try:
             told = child.line.receive()
         except EOFError:
@@ -136,10 +141,7 @@ class InlineExecutor(Executor):
             if interruption.count:
                 return ended_by(Interrupted("interrupted by the user"))
             return ended_by(RunFailed(f"the process of this run {how}"))
-        display.attend(job.arm.name, job.seed)
         match told:
-            case RoundDone():
-                display.progress(*told)
             case Evaluated():
                 display.evaluated(*told)
             case _Ended(outcome):
@@ -148,7 +150,7 @@ class InlineExecutor(Executor):
         return None
 
 
-_TICK_S = 1.0
+_TICK_S = 0.2
 
 
 class _Ended(NamedTuple):
@@ -157,7 +159,7 @@ class _Ended(NamedTuple):
     outcome: Outcome
 
 
-_Told: TypeAlias = RoundDone | Evaluated | _Ended
+_Told: TypeAlias = Evaluated | _Ended
 _Child: TypeAlias = Child[_Told, _Told]
 _TOLD = Codec[_Told](_Told)
 
@@ -165,11 +167,11 @@ _TOLD = Codec[_Told](_Told)
 class _Telling:
     """What a job tells the process that shows it; a ``Listener``."""
 
-    def __init__(self, line: Line[_Told, _Told]) -> None:
-        self._line = line
+    def __init__(self, line: Line[_Told, _Told], table: ProgressTable) -> None:
+        self._line, self._table = line, table
 
     def progress(self, node: int, round_: int, train_loss: float | None) -> None:
-        self._line.send(RoundDone(node, round_, train_loss))
+        self._table.note(node, round_, train_loss)
 
     def evaluated(self, node: int, round_: int, scores: Scores, time_s: float) -> None:
         self._line.send(Evaluated(node, round_, dict(scores), time_s))
