@@ -256,7 +256,9 @@ def _plain(value: Value) -> Value:
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
-_encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_plain).encode
+_encode = json.JSONEncoder(
+    separators=(",", ":"), allow_nan=False, check_circular=False, default=_plain
+).encode
 
 
 def _line(event: Mapping[str, Value]) -> str:
@@ -282,16 +284,18 @@ class FileRecorder:
         self._path = path
         with _writing(path):
             path.parent.mkdir(parents=True, exist_ok=True)
-            self._file: IO[str] = path.open("a" if resumed else "x", encoding="utf-8")
+            self._file: IO[bytes] = path.open("ab" if resumed else "xb")
 
     def write(self, event: EventName, **fields: Value) -> None:
         """Append one event and flush it."""
         line: dict[str, Value] = {"event": event, **fields}
         if event == "header":
             line = {"v": SCHEMA_VERSION, **line}
-        with _writing(self._path):
-            self._file.write(_line(line))
+        try:  # as ``_writing``, which would take a tenth of the time
+            self._file.write(_line(line).encode())
             self._file.flush()
+        except OSError as error:
+            raise unwritable(self._path, error) from error
 
     @property
     def nbytes(self) -> int:

@@ -111,7 +111,7 @@ class Message(NamedTuple):
 
     def numbered(self, sequence: int) -> Message:
         """This message with its number; ``_replace`` takes three times as long."""
-        return Message._make((*self[:7], sequence, *self[8:]))
+        return tuple.__new__(Message, (*self[:7], sequence, *self[8:]))
 
     @property
     def nbytes(self) -> int:
@@ -145,6 +145,26 @@ def encode_header(run: bytes, batch: int, messages: Sequence[Message]) -> bytes:
         )
     )
     return packed
+
+
+_NUMBER_BYTES = (1,) * 8 + (2,) + (3,) * 8 + (5,) * 16 + (9,) * 32
+"""What msgpack makes of a number that is not negative, by its bits."""
+_SAME_BYTES = 3 + (2 + RUN_ID_BYTES) + (2 + TIME_BYTES) + (2 + MAP_HASH_BYTES)
+"""The array, version and kind; and three fields of fixed length."""
+
+
+def header_bytes(batch: int, messages: Sequence[Message]) -> int:
+    """The length of ``encode_header``, of messages without a label, for who counts it and sends none."""
+    first, parts = messages[0], _PART.size * len(messages)
+    return (
+        _SAME_BYTES
+        + _NUMBER_BYTES[first.sender.bit_length()]
+        + _NUMBER_BYTES[first.round.bit_length()]
+        + _NUMBER_BYTES[first.age.bit_length()]
+        + _NUMBER_BYTES[batch.bit_length()]
+        + (2 if parts < 1 << 8 else 3 if parts < 1 << 16 else 5)
+        + parts
+    )
 
 
 class Header(NamedTuple):
@@ -284,12 +304,14 @@ def grouped(outgoing: Iterable[tuple[int, Message]], batch_bytes: int) -> list[t
     for destination, message in outgoing:
         batches[destination, message.round, message.kind, message.age].append(message)
     return [
-        (destination, cut) for (destination, *_), batch in batches.items() for cut in _cut(batch, batch_bytes)
+        (key[0], cut)
+        for key, batch in batches.items()
+        for cut in (_cut(batch, batch_bytes) if len(batch) > 1 else (batch,))
     ]
 
 
 def _cut(batch: list[Message], batch_bytes: int) -> list[list[Message]]:
-    if len(batch) == 1 or sum(message.values.nbytes for message in batch) <= batch_bytes:
+    if sum(message.values.nbytes for message in batch) <= batch_bytes:
         return [batch]
     length = max(1, batch_bytes // max(message.values.nbytes for message in batch))
     return [batch[start : start + length] for start in range(0, len(batch), length)]

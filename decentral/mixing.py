@@ -9,7 +9,7 @@ requests instead (``Node.serve``).
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import groupby, pairwise
@@ -59,18 +59,19 @@ def average(x: FloatArray, received: Sequence[Part]) -> FloatArray:
 
 def _sums(
     d: int, received: Sequence[Part], weights: Sequence[float]
-) -> Iterator[tuple[slice | IntArray, float | NDArray[np.float64]]]:
+) -> Iterable[tuple[slice | IntArray, float | NDArray[np.float64]]]:
     """Places in a vector of ``d`` entries, and the sum of the weights of all parts that lie there."""
-    if all(isinstance(part.where, slice) for part in received):  # one for every fragment
-        found: dict[int, tuple[slice | IntArray, float]] = {}
-        for part, weight in zip(received, weights, strict=True):
-            found[part.fragment] = part.where, found.get(part.fragment, (part.where, 0.0))[1] + weight
-        yield from found.values()
-        return
+    found: dict[int, tuple[slice | IntArray, float]] = {}
+    for (_, fragment, where, _), weight in zip(received, weights, strict=True):
+        if type(where) is not slice:
+            break
+        found[fragment] = where, found[fragment][1] + weight if fragment in found else weight
+    else:  # one place for every fragment
+        return found.values()
     sums = np.zeros(d)
     for part, weight in zip(received, weights, strict=True):
         sums[part.where] += weight
-    yield slice(None), sums
+    return [(slice(None), sums)]
 
 
 def aggregated_by(aggregator: Aggregator, least: int = 1) -> Mixer:

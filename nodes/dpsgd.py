@@ -51,7 +51,8 @@ class DPsgd:
                 node.apply(kept.gradient)
             node.train(steps=before)
             neighbors = self.topology.targets(node.id, t, 0)
-            node.send([(j, node.message(t, 0, whole)) for j in neighbors])
+            model = node.message(t, 0, whole)
+            node.send([(j, model) for j in neighbors])
             if self.overlap:
                 kept.gradient = node.local_update(steps=1)
             received = node.receive(t, [(j, 0) for j in neighbors], then_steps=before)

@@ -20,7 +20,6 @@ from decentral.simulation.timekeeper import Timekeeper
 
 BYTE_PER_NS = 8e9
 """bit/s at which one byte takes one nanosecond."""
-RUN = b"emulated"
 MAP = bytes(8)
 
 
@@ -103,11 +102,10 @@ class Jumbled(Scheduler):
         self,
         timekeeper: Timekeeper,
         observe: Callable[[Message], None],
-        run: bytes,
         saving: Saving | None = None,
         **settings: Any,
     ) -> None:
-        super().__init__(timekeeper, observe, run, saving, **settings)
+        super().__init__(timekeeper, observe, saving, **settings)
         self.random = random.Random(self.seed)
         self._ready: deque[int] = _Shuffled(self.random)
 
@@ -161,9 +159,9 @@ class Inline:
         self.observed: list[Message] = []
         made: Scheduler
         if jumble is None:
-            made = Scheduler(self.timekeeper, self.observed.append, RUN)
+            made = Scheduler(self.timekeeper, self.observed.append)
         else:
-            made = Jumbled(self.timekeeper, self.observed.append, RUN)
+            made = Jumbled(self.timekeeper, self.observed.append)
             made.random.seed(jumble)
         self.scheduler = made
         self.wires = [InlineClient(made, node, 1 << 20) for node in range(model.n)]

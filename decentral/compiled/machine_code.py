@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from ctypes import CFUNCTYPE, c_int64, c_void_p
+from ctypes import CFUNCTYPE, addressof, c_char, c_int64, c_void_p
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
@@ -22,6 +22,7 @@ from decentral.files import write_whole
 
 _DIGEST_BYTES, _MEMORY_BYTES = 32, 8
 """What a file begins with: its digest, and how many bytes the code works in."""
+_BYTE: Callable[[Any], c_char] = c_char.from_buffer
 
 
 class Compiled:
@@ -56,8 +57,16 @@ class Compiled:
             sizes: rows of every batch.
             arrays: their numbers lie side by side; or where they do, as it takes a while to ask for that.
         """
-        places = [array if isinstance(array, int) else array.ctypes.data for array in arrays]
-        self._call(len(sizes), sizes.ctypes.data, self._memory_place, *places)
+        places = [array if isinstance(array, int) else _place(array) for array in arrays]
+        self._call(len(sizes), _place(sizes), self._memory_place, *places)
+
+
+def _place(array: AnyArray) -> int:
+    """The address of ``array``."""
+    try:
+        return addressof(_BYTE(array))  # takes a quarter as long
+    except (TypeError, ValueError):  # it is read-only, or empty
+        return int(array.ctypes.data)
 
 
 def compiled(

@@ -391,11 +391,11 @@ class Communicator(Stateful):
         self._last_put_ns = when_ns
         if queue == "flush":
             self._flush = (when_ns, self._sequence)
-        items, numbered = [], []
+        items, numbered, asks = [], [], role is Role.REQUEST
         for destination, message in outgoing:
             sequence = self._sequence
             self._sequence += 1
-            tag = -2 - sequence if role is Role.REQUEST else message.round
+            tag = -2 - sequence if asks else message.round
             nbytes = self.payload_bytes(message)
             to = index(destination)  # a drawn one is numpy's, which no log nor message takes
             items.append(MessageInfo(to, nbytes, sequence, tag, message.fragment, role))

@@ -24,7 +24,7 @@ from decentral.messages import ANY, MAX_FRAGMENTS, MERGING, Kind, Message, Queue
 from decentral.mixing import Fragmenter, Fragments, Mixer, ResampledFragments, whole_model
 from decentral.node.communicator import Communicator, Outgoing
 from decentral.node.log import NodeLog
-from decentral.node.queues import Counters, InQueue, Key, OutQueue
+from decentral.node.queues import Counters, InQueue, Key, OutQueue, key_of
 from decentral.seeding import Seeds
 from decentral.sparse import encode
 from decentral.state import Stateful, snapshot
@@ -41,6 +41,9 @@ STRETCH = 50
 
 PATIENCE = 10
 """Local rounds for which a node without a model waits for that of the first one that it asks."""
+
+# To look up a member of an enumeration takes longer than all else that is done with most messages.
+_REPLY, _MODEL_REPLY, _MERGE = Kind.REPLY, Kind.MODEL_REPLY, Kind.MERGE
 
 _SAVED = (
     "_round",
@@ -167,6 +170,7 @@ class Node:
         self._timed = learner if isinstance(learner, Timed) else None  # to ask takes long
         self._seeds = seeds
         self._communicator = communicator
+        self._now = communicator.now_ns
         self._durations = durations
         self._local_steps = local_steps
         self._schedule = schedule
@@ -189,17 +193,15 @@ class Node:
         # What goes on beside the rounds.
         self._rule: Rule | None = None
         self._pong: Callable[[], Message] | None = None
-        self._requests = 0
+        self._requests = self._ticks = self._scored = 0
         self._asked: tuple[int, Message, int, int] | None = None  # (partner, what was sent, when, averagings)
         self._empty = self._hands_over = False
         self._seen_ns = 0  # absences that ended before are over and done with
         self._timer: tuple[int, int, Callable[[int], Outgoing]] | None = None  # (period, phase, what)
-        self._ticks = 0
         self._merging = False
         self._merged: tuple[Message, ...] = ()
         self._heard_out: frozenset[int] = frozenset()
         self._next_test_ns = schedule.test_every_ns or 0
-        self._scored = 0
         self._exhausted = False
         self.complete = False
         """True once all rounds are finished and the final model has been evaluated."""
@@ -367,9 +369,9 @@ class Node:
         fragments.scatter(mix(ordered, fragments.parts(received)), self._model.x)
         # An answer to a request is the model of the moment; its round is the request's. Who waits for its
         # messages gets none that is old, and may give several exchanges of a round numbers of their own.
-        ages = [self._round - each.round for each in received if each.kind is not Kind.REPLY]
+        ages = [self._round - each.round for each in received if each.kind is not _REPLY]
         self._ages += [0] * len(ages) if self._synchronous else ages
-        self._model.note_average(self.x)
+        self._model.note_average(self._read_only)
 
     # Fragments, messages and draws
 
@@ -453,10 +455,10 @@ class Node:
                 "exchange() in an algorithm with synchronous = False: its messages are not kept by round; "
                 "use outqueue and inqueue, or set synchronous = True"
             )
-        wanted = Counter(expected)
+        wanted = sorted(expected)
         while True:
             wanted = self.inqueue.due(t, wanted, self._given_up())
-            missing_now = max(0, wanted.total() - self.inqueue.arrived(t))
+            missing_now = max(0, len(wanted) - self.inqueue.arrived(t))
             until_ns = self._schedule.limit_ns if missing_now else self._now()
             what = partial(self._missing_text, t, wanted)
             self._wait(t, missing_now, until_ns, what, self._lookahead_ns(then_steps))
@@ -464,12 +466,11 @@ class Node:
                 break
         if self._now() < self._schedule.limit_ns:  # what is missing has arrived, but without its content
             wanted = self.inqueue.due(t, wanted, self._communicator.losses)
-        if self.inqueue.arrived(t) < (number := wanted.total()) or self._now() > self._schedule.limit_ns:
+        if self.inqueue.arrived(t) < len(wanted) or self._now() > self._schedule.limit_ns:
             raise TimeIsUp
-        missing = self.inqueue.missing(t, wanted)
         received = self.inqueue.take_round(t)
-        if missing or len(received) != number:
-            surplus = Counter((message.sender, message.fragment) for message in received) - wanted
+        if (keys := [*map(key_of, received)]) != wanted:
+            surplus, missing = Counter(keys) - Counter(wanted), Counter(wanted) - Counter(keys)
             raise WireError(
                 "unexpected", f"node {self.id}, round {t}: got {dict(surplus)} instead of {dict(missing)}"
             )
@@ -576,9 +577,6 @@ class Node:
         self.traffic.restore(state["traffic"])
 
     # Time
-
-    def _now(self) -> int:
-        return self._communicator.now_ns()
 
     def _lookahead_ns(self, steps: int | None = None) -> int:
         """How long nothing is put: the first ``steps`` of the next round, else as many as in this one."""
@@ -786,14 +784,14 @@ class Node:
             self._heard_out = lost
         return lost
 
-    def _missing_text(self, t: int, wanted: Counter[Key]) -> str:
+    def _missing_text(self, t: int, wanted: Sequence[Key]) -> str:
         missing = self.inqueue.missing(t, wanted)
         senders = sorted({sender for sender, _ in missing})
         return f"{missing.total()} messages of round {t} from nodes {', '.join(map(str, senders))}"
 
     def _accept(self, messages: Iterable[Message]) -> None:
         for message in messages:
-            if message.kind is Kind.MODEL_REPLY:
+            if message.kind is _MODEL_REPLY:
                 self.traffic.received += 1
                 self.traffic.aggregated += self._empty
                 self.traffic.discarded += not self._empty  # another node was faster
@@ -802,7 +800,7 @@ class Node:
                     self._model.x[:], self.age = message.values, message.age
                     self._model.note_average(self.x)
                 continue
-            if message.kind is Kind.MERGE:
+            if message.kind is _MERGE:
                 self.traffic.received += 1
                 self.traffic.aggregated += 1
                 self._merged += (message,)
@@ -813,7 +811,7 @@ class Node:
                     f"node {message.sender} cuts its model by another fragment map than node {self.id}; "
                     f"give both the same fragments table, data and run seed",
                 )
-            if message.kind is not Kind.REPLY:
+            if message.kind is not _REPLY:
                 self.inqueue.put(message)
                 continue
             self.traffic.received += 1
@@ -940,7 +938,8 @@ class LiveModel(Stateful):
 
     def note_average(self, average: FloatArray) -> None:
         """What is exchanged of the model has just been averaged, and was ``average`` then."""
-        self.averaged = np.concatenate([average, self.whole[len(average) :]])
+        d = len(average)
+        self.averaged = average.copy() if d == len(self.whole) else np.concatenate([average, self.whole[d:]])
         self.averagings += 1
         self.trained = False
         self.changed()

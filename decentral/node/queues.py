@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import ClassVar, TypeAlias
 
 from decentral.errors import RunFailed
@@ -14,6 +15,7 @@ from decentral.state import Stateful
 
 Key: TypeAlias = tuple[int, int]
 """(sender, fragment)."""
+key_of: Callable[[Message], Key] = attrgetter("sender", "fragment")
 
 
 @dataclass
@@ -128,7 +130,7 @@ class InQueue(Stateful):
         if self._keep_rounds:
             self._rounds[message.round].append(message)
             return
-        key = _key(message)
+        key = key_of(message)
         old = self._latest.get(key)
         if old is not None:
             self._traffic.replaced += 1
@@ -140,20 +142,21 @@ class InQueue(Stateful):
         """Number of messages held of ``round_``; O(1)."""
         return len(self._rounds.get(round_, ()))
 
-    def missing(self, round_: int, expected: Counter[Key]) -> Counter[Key]:
+    def missing(self, round_: int, expected: Iterable[Key]) -> Counter[Key]:
         """What of ``expected`` has not arrived yet."""
-        return expected - Counter(map(_key, self._rounds.get(round_, ())))
+        return Counter(expected) - Counter(map(key_of, self._rounds.get(round_, ())))
 
-    def due(self, round_: int, expected: Counter[Key], lost: Collection[int]) -> Counter[Key]:
-        """``expected`` of ``round_`` without what is not here of ``lost`` senders."""
+    def due(self, round_: int, expected: list[Key], lost: Collection[int]) -> list[Key]:
+        """``expected`` of ``round_``, which ascend, without what is not here of ``lost`` senders."""
         if not lost:
             return expected
         missing = self.missing(round_, expected)
-        return expected - Counter({key: count for key, count in missing.items() if key[0] in lost})
+        given_up = Counter({key: count for key, count in missing.items() if key[0] in lost})
+        return sorted((Counter(expected) - given_up).elements())
 
     def take_round(self, round_: int) -> list[Message]:
         """Remove and return all messages of ``round_``, sorted by (sender, fragment)."""
-        taken = sorted(self._rounds.pop(round_, ()), key=_key)
+        taken = sorted(self._rounds.pop(round_, ()), key=key_of)
         self._traffic.aggregated += len(taken)
         return taken
 
@@ -183,7 +186,3 @@ class InQueue(Stateful):
         self._traffic.discarded += self.held
         self._rounds.clear()
         self._latest = {}
-
-
-def _key(message: Message) -> Key:
-    return message.sender, message.fragment

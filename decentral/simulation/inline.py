@@ -16,11 +16,14 @@ from typing import ClassVar, Protocol
 from greenlet import getcurrent, greenlet
 
 from decentral.errors import Deadlock, Interrupted
-from decentral.messages import BatchNumbers, Kind, Message, encode_header, grouped
+from decentral.messages import BatchNumbers, Kind, Message, grouped, header_bytes
 from decentral.node.communicator import Heard, Outgoing
 from decentral.node.protocol import AdvanceRequest, TimekeeperMessage
 from decentral.simulation.timekeeper import Timekeeper
 from decentral.state import Stateful
+
+_LEFT = (Kind.FRAGMENT, Kind.MERGE)
+"""What may be left for its receiver, which has no use for it before it has arrived."""
 
 
 class _Cancelled(BaseException):
@@ -52,7 +55,6 @@ class Scheduler:
     Args:
         timekeeper: time and network of the run.
         observe: takes snapshots for the observer.
-        run: the run id that headers carry, for equal byte accounting with a real transport.
         saving: makes checkpoints; None: none are made.
         lost: hears of a node whose body raised, and when in emulated time; the others go on unless it raises.
             None: the first error ends the run.
@@ -68,7 +70,6 @@ class Scheduler:
         self,
         timekeeper: Timekeeper,
         observe: Callable[[Message], None],
-        run: bytes,
         saving: Saving | None = None,
         *,
         lost: Callable[[int, Exception, int], None] | None = None,
@@ -80,7 +81,6 @@ class Scheduler:
         self._lost = lost
         self._deadlock: Deadlock | None = None
         self.observe = observe
-        self.run_id = run
         self.told: defaultdict[int, deque[TimekeeperMessage]] = defaultdict(deque)
         self.payloads: defaultdict[int, deque[list[Message]]] = defaultdict(deque)
         self.left: dict[tuple[int, int], Message] = {}
@@ -244,10 +244,10 @@ class InlineClient(Stateful):
     def push(self, outgoing: Sequence[Outgoing]) -> None:
         """Payloads to other nodes."""
         for destination, messages in grouped(outgoing, self._batch_bytes):
-            batch = self._batches.next(destination)
-            self.meta_bytes += len(encode_header(self._scheduler.run_id, batch, messages))
-            if self._leaves and messages[0].kind in (Kind.FRAGMENT, Kind.MERGE):
-                self._scheduler.left.update({(self._node, each.sequence): each for each in messages})
+            self.meta_bytes += header_bytes(self._batches.next(destination), messages)
+            if self._leaves and messages[0].kind in _LEFT:
+                for message in messages:
+                    self._scheduler.left[self._node, message.sequence] = message
             else:
                 self._scheduler.deliver(destination, messages)
 

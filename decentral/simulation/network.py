@@ -522,8 +522,15 @@ class SharedRates(Flows, Stateful):
         link = flow.sender if self._by_sender else flow.item.destination
         if not flow.remaining or (math.isinf(flow.cap) and math.isinf(self._capacity[link])):
             flow.end_ns = now_ns
-        self._links[link][flow.order] = flow
-        self._share(now_ns, link)
+        flows = self._links[link]
+        flows[flow.order] = flow
+        if len(flows) > 1:
+            self._share(now_ns, link)
+            return
+        # It has the link to itself, as all have where one transfer follows the other.
+        if flow.end_ns > now_ns:
+            flow.go_on(now_ns, min(flow.cap, self._capacity[link]))
+        heappush(self._ends, (flow.end_ns, flow.sender, flow.order, link, self._version[link], flow))
 
     def _share(self, now_ns: int, link: int) -> None:
         flows = self._links[link]
@@ -915,8 +922,11 @@ class Links(Stateful):
             end_ns = min(end_ns, self._answers[0][0])
         return (arrival_ns, 0) if arrival_ns <= end_ns else (end_ns, 3)
 
-    def step(self) -> list[Arrival]:
+    def step(self, event: tuple[int, int] | None = None) -> list[Arrival]:
         """Process the next event: an arrival, or the end of a transfer, of its overhead or of its slot.
+
+        Args:
+            event: what ``next_event`` has just said, if it was asked.
 
         Returns:
             What arrived: the arrival; or the message of the ended transfer where neither latency, jitter nor
@@ -925,7 +935,7 @@ class Links(Stateful):
         Raises:
             DecentralError: a ``put`` at a later time has overtaken it.
         """
-        at_ns, class_ = self.next_event()
+        at_ns, class_ = event or self.next_event()
         self._advance(at_ns)
         if not class_:
             _, sender, _, item = heappop(self._arrivals)

@@ -137,7 +137,7 @@ class OwnLinks(Links):
     def next_event(self) -> tuple[int, int]:
         return (self._events[0][0], 0) if self._events and not self._closed else (INFINITE_NS, 0)
 
-    def step(self) -> list[Arrival]:
+    def step(self, event: tuple[int, int] | None = None) -> list[Arrival]:
         at_ns, happen = self._events.popleft()
         self._advance(at_ns)
         return happen(at_ns)

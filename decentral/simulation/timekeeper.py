@@ -260,7 +260,7 @@ class Timekeeper(Stateful):
                 self._act(*heappop(event_queue))
                 final = self._final(until_ns)
             else:
-                for arrival in step():
+                for arrival in step(event):
                     self._arrive(arrival, event[1])
         if not self.staying:
             self.over = True

@@ -153,12 +153,12 @@ class CompiledLearner:
                 self._means[:], self._steps[1] = 0, 0
         places, sizes = self._epochs.take(steps, rng)
         inputs, targets = map(np.ascontiguousarray, self._rows.taken(places))
-        known, seeds = self._known(steps), self._seed + np.arange(steps)
+        known, seeds = self._known(steps), np.arange(self._seed, self._seed + steps)
         self._seed += steps
         if poll is None:
             batches = np.array(sizes), inputs, targets
             losses = self._compiled.train(self._x, self._place, known, seeds, batches)
-            return float(losses.mean(dtype=np.float64))
+            return _mean(losses)
         losses, first, row, most = np.empty(steps, dtype=np.float32), 0, 0, 1
         while first < steps:
             now_ns, end = time.perf_counter_ns(), first + most
@@ -169,7 +169,7 @@ class CompiledLearner:
             first, row = end, row + sum(sizes[first:end])
             most = max(1, most * _POLL_NS // (time.perf_counter_ns() - now_ns + 1))
             poll()
-        return float(losses.mean(dtype=np.float64))
+        return _mean(losses)
 
     def _known(self, steps: int) -> FloatArray:
         """What the next steps need to know of the optimizer's settings."""
@@ -189,3 +189,8 @@ class CompiledLearner:
             )
         self._steps += 1
         return self._compiled.descent.known(settings, int(self._steps[1]))
+
+
+def _mean(losses: FloatArray) -> float:
+    """In double precision."""
+    return float(losses.mean(dtype=np.float64)) if len(losses) > 1 else float(losses.item())

@@ -43,7 +43,7 @@ class Rows:
 
     def taken(self, places: IntArray) -> tuple[AnyArray, AnyArray]:
         """Inputs and labels to train on."""
-        return self.read(places) if self.read else (self.inputs[places], self.labels[places])
+        return self.read(places) if self.read else (_at(self.inputs, places), _at(self.labels, places))
 
     def at(self, rows: IntArray) -> IntArray:
         """Where ``rows`` of this split are in the arrays."""
@@ -79,6 +79,11 @@ class Rows:
             return inputs, last - labels
 
         return replace(self, labels=last - self.labels, read=read and misread)
+
+
+def _at(array: AnyArray, places: IntArray) -> AnyArray:
+    """``array[places]``. ``take`` is faster, but first copies all of an array that is no plain block."""
+    return array.take(places, axis=0) if array.flags.c_contiguous and array.flags.aligned else array[places]
 
 
 def splits_of(arrays: Mapping[str, AnyArray]) -> dict[Split, Rows]:
@@ -119,7 +124,8 @@ class Epochs:
         # An epoch that is over leaves nothing, so the one under way counts only if it has begun.
         length = sum(self._sizes)
         drawn = [rng.permutation(self._shard)[:length] for _ in range(epochs - (self._step > 0))]
-        rows = np.concatenate([self._left, *drawn])
+        rows = drawn[0] if len(drawn) == 1 and not self._step else np.concatenate([self._left, *drawn])
         count = sum(sizes)
-        self._left, self._step = rows[count:].copy(), end % len(self._sizes)
+        # Of many epochs the rest alone is kept.
+        self._left, self._step = rows[count:].copy() if epochs > 1 else rows[count:], end % len(self._sizes)
         return rows[:count], sizes

@@ -188,7 +188,6 @@ class InlineRun:
         scheduler = Scheduler(
             emulation.timekeeper,
             observer.add,
-            run,
             checkpoints,
             lost=lose if workload.run.on_node_failure == "continue" else None,
             idle=tuple if line is None else line.work,

@@ -48,6 +48,8 @@ SHORT = 20
 """Rounds of the short run, in which everything has been done once."""
 LONG = {1: 400, 8: 80}
 """Rounds that the long one has more, by local steps."""
+INLINE_TIMES = 4
+"""Times as many inline, where a start would else be most of what is measured, and of its noise."""
 LEARNED = 0.9
 """Accuracy that every long run reaches; decent-bench, for one, goes on when an algorithm fails."""
 
@@ -149,8 +151,9 @@ def main() -> None:
                 cpu_ms, accuracy = {}, {}
                 for name, run in (ours | theirs).items():
                     short_s, _ = run(folder, steps, SHORT)
-                    long_s, accuracy[name] = run(folder, steps, SHORT + LONG[steps])
-                    cpu_ms[name] = 1e3 * (long_s - short_s) / (LONG[steps] * steps * n)
+                    more = LONG[steps] * (INLINE_TIMES if name == "inline" else 1)
+                    long_s, accuracy[name] = run(folder, steps, SHORT + more)
+                    cpu_ms[name] = 1e3 * (long_s - short_s) / (more * steps * n)
                     if accuracy[name] < LEARNED:
                         sys.exit(
                             f"{name} has not learned: accuracy {accuracy[name]:.2f}; its time says nothing"

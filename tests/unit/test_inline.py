@@ -11,7 +11,7 @@ from decentral.errors import Deadlock, Interrupted
 from decentral.messages import ANY, Message, Role, Served, Totals
 from decentral.node.protocol import AdvanceGrant, Enqueue, TransferUpdate
 from decentral.simulation.inline import InlineClient, Scheduler
-from tests.emulated import RUN, item, keep, network, until
+from tests.emulated import item, keep, network, until
 
 Trace = list[tuple[object, ...]]
 
@@ -29,7 +29,7 @@ class Stage:
     def __init__(self, n: int) -> None:
         self.timekeeper, _ = keep(network(n))
         self.observed: list[Message] = []
-        self.scheduler = Scheduler(self.timekeeper, self.observed.append, RUN)
+        self.scheduler = Scheduler(self.timekeeper, self.observed.append)
         self.wires = [InlineClient(self.scheduler, node, 1 << 20) for node in range(n)]
 
     def run(self, *bodies: Callable[[], None]) -> None:

@@ -24,6 +24,7 @@ from decentral.messages import (
     decode_header,
     decode_payload,
     encode_header,
+    header_bytes,
 )
 
 RUN = b"\x01runrun\xff"
@@ -267,3 +268,14 @@ def test_batches_are_counted_on_from_a_checkpoint() -> None:
     again.restore(numbers.state())
     assert again.next(3) == 3
     assert (taken(again, 1), taken(again, 2)) == (False, True)
+
+
+EDGES = st.sampled_from([0, *(2**bits + step for bits in (7, 8, 16, 32, 62) for step in (-1, 0))])
+
+
+@given(st.tuples(EDGES, EDGES, EDGES, EDGES), st.sampled_from([1, 15, 16, 4095, 4096]), st.sampled_from(Kind))
+@settings(max_examples=200)
+def test_a_header_is_as_long_as_it_is_counted(numbers: tuple[int, ...], parts: int, kind: Kind) -> None:
+    sender, round_, age, batch = numbers
+    messages = [Message(sender, round_, 0, np.zeros(1, np.float32), MAP, 5, kind, 3, age)] * parts
+    assert header_bytes(batch, messages) == len(encode_header(RUN, batch, messages))

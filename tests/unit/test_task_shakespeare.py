@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import copy
 import json
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from decentral.seeding import Seeds
 from decentral.tasks.base import LoadedTask, Task, size_of
 from decentral.tasks.models import LoadedTorchTask
 from decentral.tasks.partition import ByGroup
+from decentral.tasks.rows import Rows
 from decentral.tasks.shakespeare import (
     UNKNOWN,
     VOCABULARY,
@@ -452,3 +454,16 @@ def test_the_plays_give_plausible_counts(real_plays: Path) -> None:
         for shard in ByGroup(shuffle=True).split(loaded.examples, 96, Seeds(1).rng("partition"))
     ]
     assert max(counts) - min(counts) <= 1
+
+
+def test_a_batch_of_windows_does_not_copy_all_of_them() -> None:
+    text = np.arange(1 << 20, dtype=np.int32)
+    windows = np.lib.stride_tricks.sliding_window_view(text, 80)
+    tracemalloc.start()
+    try:
+        inputs, labels = Rows(windows, text).taken(np.array([5, 2]))
+        most_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert (inputs[:, 1].tolist(), labels.tolist()) == ([6, 3], [5, 2])
+    assert most_bytes < 1 << 16
