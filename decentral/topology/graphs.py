@@ -199,12 +199,12 @@ def drawn_round(draw: Draw, seeds: Seeds, t: int | None, shape: tuple[int, int, 
     fragments, n, degree = shape
     rounds = 1 if t is None else max(1, _BLOCK_VALUES // (n * degree))
     block, position = divmod(t or 0, rounds)
-    return _drawn_block(draw, seeds.run_seed, block, (fragments, rounds, n, degree), t is None)[position]
+    return _drawn_block(draw, seeds, block, (fragments, rounds, n, degree), static=t is None)[position]
 
 
 @lru_cache(maxsize=_RECENT_BLOCKS)
-def _drawn_block(draw: Draw, seed: int, block: int, shape: Shape, static: bool) -> list[RoundGraphs]:
-    drawn = draw(Seeds(seed), block, shape, static=static)
+def _drawn_block(draw: Draw, seeds: Seeds, block: int, shape: Shape, *, static: bool) -> list[RoundGraphs]:
+    drawn = draw(seeds, block, shape, static=static)
     return [RoundGraphs(drawn[:, r]) for r in range(shape[1])]
 
 

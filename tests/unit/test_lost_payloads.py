@@ -19,7 +19,7 @@ from decentral.node.protocol import AdvanceGrant, AdvanceRequest, NodeFailed
 from decentral.node.queues import Counters
 from decentral.seeding import Seeds
 from decentral.simulation.inline import InlineClient, Scheduler
-from tests.emulated import RUN, keep, message, network
+from tests.emulated import keep, message, network
 
 NOTHING = Totals(0, 0, 0, 0)
 
@@ -211,7 +211,7 @@ class Run:
         self.lost: dict[int, Exception] = {}
         self._windows_ns = windows_ns
         self._schedule = Schedule(max_rounds=len(windows_ns[0]), test_after=1, limit_ns=limit_ns)
-        self.scheduler = Deadly(self.timekeeper, lambda message: None, RUN, lost=self._lose)
+        self.scheduler = Deadly(self.timekeeper, lambda message: None, lost=self._lose)
         self.scheduler._ready = ready = Preferring()
         ready.order = order
 

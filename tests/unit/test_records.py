@@ -65,9 +65,9 @@ def test_a_full_disk_is_reported_at_the_line_that_does_not_fit(
 ) -> None:
     path = tmp_path / "000.jsonl"
 
-    def open_full(self: Path, mode: str, *, encoding: str) -> io.TextIOWrapper:
-        assert (self, mode) == (path, "x")
-        return open(FULL, "w", encoding=encoding)
+    def open_full(self: Path, mode: str) -> io.BufferedWriter:
+        assert (self, mode) == (path, "xb")
+        return open(FULL, "wb")
 
     monkeypatch.setattr(Path, "open", open_full)
     recorder = FileRecorder(path)
