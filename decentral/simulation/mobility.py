@@ -81,4 +81,5 @@ class Waypoint:
             moves_s = trip_s()
 
 
+EXAMPLE = {"range_m": 100.0, "area_m": (500.0, 500.0)}
 MOBILITIES = {"waypoint": Waypoint, "trace": Trace}

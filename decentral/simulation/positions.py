@@ -247,3 +247,6 @@ def _driven(here: Place, trips: Sequence[Sequence[float]]) -> Sequence[Place]:
         share = min(1.0, (ends_s - at_s) / (arrives_s - at_s))
         places.append(Place(min(arrives_s, ends_s), here.x_m + share * dx, here.y_m + share * dy))
     return places
+
+
+EXAMPLE = {"range_m": 100.0}

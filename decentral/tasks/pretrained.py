@@ -410,4 +410,5 @@ def _perplexity(unlikely: torch.Tensor, _: torch.Tensor) -> torch.Tensor:
     return unlikely.mean().exp()
 
 
+EXAMPLE = {"model": "owner/name@revision"}
 TASKS = {"pretrained_images": PretrainedImages, "pretrained_text": PretrainedText}

@@ -202,6 +202,8 @@ def _step(detail: ErrorDetails, key: str, fields: Mapping[str, FieldInfo]) -> st
     examples = [each for data in (field, *members) for each in getattr(data, "examples", None) or ()]
     if isinstance(field.default, bool | int | float | str | tuple) and field.default != "":
         examples.append(field.default)
+    if examples == ["NAME"]:
+        return 'write name = "..." with one of decentral list'
     if examples:
         return f"write for example {name} = {shown(examples[0])}"
     return f"add {name}" if kind == "missing" else "write such a value"

@@ -24,7 +24,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from pydantic import BaseModel, ConfigDict, ValidationError, create_model
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
 from pydantic.errors import PydanticSchemaGenerationError, PydanticUserError
 
 import decentral.tasks
@@ -211,11 +211,13 @@ def settings_model(kind: Kind, cls: type) -> type[BaseModel]:
     for field in dataclasses.fields(cls):
         if not field.init or field.name in INJECTED[kind]:
             continue
-        default: Any = ...
+        default: Any
         if field.default is not dataclasses.MISSING:
             default = field.default
         elif field.default_factory is not dataclasses.MISSING:
             default = field.default_factory()
+        else:
+            default = Field(examples=_examples(cls, field.name))
         definitions[field.name] = (_annotation(cls, field.name), default)
     config = ConfigDict(
         frozen=True, extra="forbid", strict=True, allow_inf_nan=False, protected_namespaces=()
@@ -224,6 +226,16 @@ def settings_model(kind: Kind, cls: type) -> type[BaseModel]:
         return create_model(cls.__name__, __config__=config, **definitions)
     except (PydanticSchemaGenerationError, PydanticUserError, NameError, TypeError) as error:
         raise _unusable(cls, str(error).partition("\n")[0]) from error
+
+
+def _examples(cls: type, name: str) -> list[Any]:
+    """Values of a setting in ``EXAMPLE`` or ``EXAMPLES`` of the module of ``cls``."""
+    if _is_marked(_annotation(cls, name)):
+        return ["my_file.txt"]
+    told = vars(sys.modules[cls.__module__])
+    many = told.get("EXAMPLES")
+    given = [told.get("EXAMPLE"), *(many if isinstance(many, list) else ())]
+    return [each[name] for each in given if isinstance(each, Mapping) and name in each]
 
 
 def _annotation(cls: type, name: str) -> Any:

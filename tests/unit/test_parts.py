@@ -1,12 +1,13 @@
 from __future__ import annotations
 
 import sys
+import tomllib
 
 import pytest
 
 from decentral.errors import ConfigError
 from decentral.launch.experiment import registry
-from decentral.launch.experiment.schema import Kind, Part
+from decentral.launch.experiment.schema import PATHS, Kind, Part
 from decentral.seeding import Seeds
 from tests.unit.example_parts import Knobs, Pairs
 
@@ -115,3 +116,19 @@ def test_a_module_that_fails_on_import_is_named_with_its_cause(tmp_path, monkeyp
     (text,) = problems("algorithm", Part(name="broken_lab:Rumor"))
     assert "module broken_lab cannot be imported (AttributeError: " in text
     assert "broken_lab" not in sys.modules
+
+
+@pytest.mark.parametrize("kind", [kind for kind in PATHS if kind != "mix"])
+def test_every_setting_that_is_required_has_an_example(kind: Kind) -> None:
+    for name, cls in registry.shipped(kind).items():
+        if required := [
+            key
+            for key, field in registry.settings_model(kind, cls).model_fields.items()
+            if field.is_required()
+        ]:
+            with pytest.raises(ConfigError) as refused:
+                registry.settings(kind, Part(name=name))
+            examples = [problem.partition("write for example ")[2] for problem in refused.value.problems]
+            settings = tomllib.loads("\n".join(examples))
+            assert list(settings) == required
+            registry.settings(kind, Part(name=name, settings=settings))
