@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from math import ceil, inf, isfinite
-from typing import Any
 
 import numpy as np
 
-from decentral import NS_PER_S, AnyArray
+from decentral import INFINITE_NS, NS_PER_S, AnyArray
 from decentral.errors import ConfigError, RunFailed, common, ranges, sentence, shown
 from decentral.launch.experiment.registry import located, module_of
 from decentral.launch.experiment.run import Run, Training
-from decentral.launch.experiment.schema import Arm, FragmentSettings
+from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.requirements import size
 from decentral.launch.plan.compose import Once
 from decentral.launch.plan.plan import alike
 from decentral.launch.plan.privacy import unstated
 from decentral.launch.plan.refusals import fault_of, judge_arms, of_seeds, users_code
+from decentral.launch.plan.same_models import same_models
 from decentral.launch.plan.study import Study
 from decentral.launch.plan.traffic import sends_anything, sent
 from decentral.launch.worker.learning import (
@@ -43,8 +45,11 @@ MOST_SEEDS = 3
 """Seeds whose untrained models are scored."""
 FARTHEST = 2
 """Arms of which one lasts more than so many times as long as another are hardly compared at their ends."""
+MOST_CHANGES = 20
+"""Of a timeline, after which it is looked what TCP would add."""
 TRIED_ROUNDS = 2
 """Of an algorithm of the user's own: in the second one messages have come."""
+_EXACT = 1e-9
 MOST_TRIED_BYTES = 10**9
 """Most that the models of all nodes take where it is tried."""
 
@@ -233,53 +238,7 @@ def notes(study: Study, by_torch: Mapping[str, str]) -> list[str]:
     """
     once = Once()
     found = common({f'arm "{run.arm.name}"': _notes(run, by_torch, once) for run in study.arms})
-    return [*_alike(study.arms), *found, *_apart(alike(study)), *_over_tcp(study.arms)]
-
-
-_NOT_DECISIVE: Any = {"name": True, "checkpoint": True, "evaluate": True}
-_NOT_DECISIVE["run"] = {"test_after", "test_every_s", "save_models"}
-"""Settings of an arm on which no model depends."""
-
-
-def _alike(runs: Sequence[Run]) -> Iterator[str]:
-    """Which arms will give the same models."""
-    algorithms = {run.arm.algorithm.name for run in runs}
-    groups: dict[str, list[Arm]] = {}
-    for run in runs:
-        same = _as_known(run, algorithms)
-        groups.setdefault(same.model_dump_json(exclude=_NOT_DECISIVE), []).append(run.arm)
-    for arms in groups.values():
-        if len(arms) > 1:
-            told = f"arms {_listed(shown(arm.name) for arm in arms)} do the same, so expect the same models"
-            names = dict.fromkeys(arm.algorithm.name for arm in arms)
-            why = f"with these settings {_listed(names)} are the same algorithm"
-            yield f"{told}: {why if len(names) > 1 else 'no other setting differs'}"
-
-
-def _as_known(run: Run, algorithms: Container[str]) -> Arm:
-    """Its arm by the other name of its algorithm, one of ``algorithms``, where it is a special case of that.
-
-    ``tests/conformance/test_equivalences.py`` has the proofs.
-    """
-    arm, graph = run.arm, run.world.topology
-    name, settings = arm.algorithm.name, arm.algorithm.settings
-    if name == "mosaic" and arm.fragments.count == 1:
-        name = "epidemic"
-    if name == "divshare" and arm.fragments.count == 1:
-        queue = "flush" if settings["flush"] else "backlog"
-        name, settings = "swift_push", {"recipients": settings["recipients"], "queue": queue}
-    if name == "epidemic" and "dpsgd" in algorithms and arm.mix is None:
-        degrees = {len(graph.targets(i, t, 0)) for t in range(3) for i in range(arm.nodes)} if graph else ()
-        if len(degrees) == 1:  # then Metropolis-Hastings weights are uniform
-            name, settings = "dpsgd", {"overlap": False}
-    same = arm.algorithm.model_copy(update={"name": name, "settings": settings})
-    whole = {"fragments": FragmentSettings()} if arm.fragments.count == 1 else {}  # however it is not cut
-    return arm.model_copy(update={"algorithm": same, **whole})
-
-
-def _listed(words: Iterable[str]) -> str:
-    *first, last = words
-    return f"{', '.join(first)} and {last}" if first else last
+    return [*same_models(study.arms), *found, *_apart(alike(study)), *_over_tcp(study.arms)]
 
 
 def _notes(run: Run, by_torch: Mapping[str, str], once: Once) -> list[str]:
@@ -289,6 +248,7 @@ def _notes(run: Run, by_torch: Mapping[str, str], once: Once) -> list[str]:
         made_of["mobility"] = world.timeline.contacts.summary
     return (
         _warnings(run.arm, world.compute.nominal_ns / NS_PER_S)
+        + _few_points(run)
         + _untried(run)
         + _honest(run)
         + unstated(run.arm)
@@ -326,16 +286,34 @@ def _rounds_s(run: Run) -> float:
 
 def _over_tcp(runs: Sequence[Run]) -> Iterator[str]:
     """The arm to whose rounds TCP would add most, if that is more than a tenth."""
-    longer = {run.arm.name: times for run in runs if (times := _sending_s(run))}
+    longer = {run.arm.name: times for run in runs if (times := _most_over_tcp(run))}
     if not longer:
         return
-    name, (now_s, then_s) = min(longer.items(), key=lambda each: each[1][0] / each[1][1])
+    name, (now_s, then_s, from_s) = min(longer.items(), key=lambda each: each[1][0] / each[1][1])
     told = (
         f"over TCP the slowest node needs {then_s:.3g} s to send what it sends in a round, not {now_s:.3g} s"
     )
+    if from_s:
+        told = f"from {from_s:g} s on, {told}"
     if len(runs) > 1:
         told += f" (arm {shown(name)}; rounds of {len(longer)} of {len(runs)} arms last over a tenth longer)"
     yield sentence("network.tcp", False, told, "set it to true to emulate that")
+
+
+def _most_over_tcp(run: Run) -> tuple[float, float, float] | None:
+    """``_sending_s`` where the timeline makes it differ most, and from when on that is."""
+    timeline, limit_s = run.world.timeline, run.arm.run.time_limit_s or inf
+    shaping = [period for period in run.arm.timeline if period.shapes]
+    changes_ns = {0, *(at_ns for each in shaping for at_ns in (each.from_ns, each.until_ns))} - {INFINITE_NS}
+    found = []
+    for at_ns in sorted(at_ns for at_ns in changes_ns if at_ns < limit_s * NS_PER_S)[:MOST_CHANGES]:
+        then = run
+        if timeline is not None:
+            network = timeline.conditions(bisect_right(timeline.changes_ns, at_ns)).network
+            then = replace(run, world=replace(run.world, network=network))
+        if times := _sending_s(then):
+            found.append((*times, at_ns / NS_PER_S))
+    return max(found, key=lambda times: times[1] - times[0], default=None)
 
 
 def _sending_s(run: Run) -> tuple[float, float] | None:
@@ -405,7 +383,6 @@ _CUTTING = ("mosaic", "divshare", "shatter")
 def _warnings(arm: Arm, round_s: float) -> list[str]:
     """Why ``arm`` may teach nothing, if a round computes ``round_s``; 0: that is yet to be measured."""
     run, found, name = arm.run, [], arm.algorithm.name
-    lasts: dict[str, float | None] = {"max_rounds": run.max_rounds}
     if arm.train.mode != "none" and arm.train.lr == 0:
         found.append(sentence("train.lr", 0, "nothing is learned", "use for example 0.05"))
     if name in _CUTTING and "count" not in arm.fragments.model_fields_set:
@@ -420,23 +397,33 @@ def _warnings(arm: Arm, round_s: float) -> list[str]:
     if arm.network.name == "real" and not round_s:
         told = "over the real network a round computes as long as it takes to train"
         found.append(sentence("compute.time_per_round", arm.compute.time_per_round, told, "or write seconds"))
-    if run.clock == "wall":
-        first, unit = float(run.test_after), "rounds"
-    else:
-        first, unit = run.test_every_s or 0.0, "s"
-        lasts = {"time_limit_s": run.time_limit_s, "max_rounds": run.max_rounds and run.max_rounds * round_s}
+    if run.clock == "virtual":
         rounds = ceil(run.time_limit_s / round_s) if run.time_limit_s and round_s else FEWEST_ROUNDS
         if rounds < min(FEWEST_ROUNDS, run.max_rounds or FEWEST_ROUNDS):
             told = f"ends after {rounds} round{'s' * (rounds > 1)} of {round_s:g} s (compute.time_per_round)"
             step = "use a longer time or a shorter round"
             found.append(sentence("run.time_limit_s", run.time_limit_s, told, step))
-    for key, end in lasts.items():
-        if end and end < first * (1 - 1e-9):
-            told = f"ends before nodes are scored for the first time, after {first:g} {unit}"
-            step = "set run.test_after = 1 or let it run longer"
-            found.append(sentence(f"run.{key}", getattr(run, key), told, step))
-            break
     return found
+
+
+def _few_points(run: Run) -> list[str]:
+    """A note where nodes are scored at the beginning and at the end alone."""
+    asked = run.arm.run
+    first, unit = float(asked.test_after), "rounds"
+    lasts: dict[str, float | None] = {"max_rounds": asked.max_rounds}
+    if asked.clock == "virtual":
+        first, unit = asked.test_every_s or 0.0, "s"
+        rounds_s = (asked.max_rounds or 0) * run.world.compute.nominal_ns / NS_PER_S
+        if 0 < rounds_s <= first * (1 + _EXACT):  # to wait for messages takes time, too
+            rounds_s = _rounds_s(run)
+        lasts = {"time_limit_s": asked.time_limit_s, "max_rounds": rounds_s}
+    for key, end in lasts.items():
+        if end and end <= first * (1 + _EXACT):
+            when = "before" if end < first * (1 - _EXACT) else "when"
+            told = f"ends {when} nodes are scored for the first time, after {first:g} {unit}"
+            step = "set run.test_after = 1 or let it run longer"
+            return [sentence(f"run.{key}", getattr(asked, key), f"{told}, so a curve has two points", step)]
+    return []
 
 
 def target_note(study: Study) -> list[str]:

@@ -311,7 +311,9 @@ def test_shipped_models_need_no_trial(tmp_path: Path, monkeypatch: pytest.Monkey
             ],
         ),
         (["run={time_limit_s=0.2, test_after=30}"], ["run.time_limit_s = 0.2: ends before nodes are scored"]),
-        (["run={time_limit_s=0.2, max_rounds=2, test_after=2}"], []),
+        (["run={time_limit_s=0.2, max_rounds=4, test_after=2}"], []),
+        (["run.max_rounds=10"], ["run.max_rounds = 10: ends when nodes are scored for the first time"]),
+        (["run.max_rounds=4", "network={name='star', fast_mbps=1.0, tcp=true}"], []),  # rounds wait 0.4 s
         (
             ["run.max_rounds=4"],
             ["run.max_rounds = 4: ends before nodes are scored for the first time, after 0.1 s"],
@@ -381,6 +383,14 @@ def test_what_tcp_would_add_to_a_round_is_noted(tmp_path: Path, concurrency: int
     while links.next_event()[0] < INFINITE_NS:
         links.step()
     assert links.busy_ns[0] / NS_PER_S == pytest.approx(told_s, rel=0.05)
+
+
+def test_what_tcp_would_add_is_looked_for_all_along_a_timeline(tmp_path: Path) -> None:
+    fast, slow = "network={name='star', latency_ms=0.1}", "network={name='star', latency_ms=25.0}"
+    (all_the_time,) = notes(digits(tmp_path, slow), {})
+    later = digits(tmp_path, fast, "timeline=[{from_s=0.05, latency_factor=250.0}]")
+    assert notes(later, {}) == [all_the_time.replace("over TCP", "from 0.05 s on, over TCP")]
+    assert notes(digits(tmp_path, slow, "timeline=[{from_s=0.0, latency_ms=0.1}]"), {}) == []
 
 
 @pytest.mark.parametrize(("target", "noted"), [(0.05, True), (0.9, False)])
@@ -457,9 +467,35 @@ def test_arms_that_will_give_the_same_models_are_noted(
     tables = [f"[[arm]]\nname = '{name}'\n{arm}\n" for name, arm in zip("ab", arms, strict=True)]
     study = study_of(written(tmp_path, f"{ALIKE}{shared}\n{''.join(tables)}"))
     told = f'arms "a" and "b" do the same, so expect the same models: {note}'
-    assert notes(study, {}) == ([] if note is None else [told])
+    assert [each for each in notes(study, {}) if "do the same" in each] == ([] if note is None else [told])
     first, second = (run(arm, tmp_path / arm.slug).models for arm in study.experiment.arms)
     assert np.allclose(first, second, rtol=1e-5, atol=1e-5) == (note is not None)
+
+
+COMPLETE, CUT = "topology = 'complete'", f"{MOSAIC}\nfragments = {{ count = 4, map = 'global' }}"
+
+
+@pytest.mark.parametrize(
+    ("arms", "noted"),
+    [
+        ([f"{DPSGD}\n{COMPLETE}", f"{CUT}\n{COMPLETE}"], True),
+        ([f"{DPSGD}\n{COMPLETE}", "algorithm = 'localsgd'"], True),
+        ([f"{DPSGD}\n{COMPLETE}", f"{EL}\ntopology = {{ name = 'regular', degree = 7 }}"], True),
+        ([f"{EL}\n{RING}", f"{CUT}\n{RING}"], True),
+        ([f"{EL}\n{DRAWN}", f"{CUT}\n{DRAWN}"], False),  # every fragment has another graph
+        ([f"{DPSGD}\n{STAR}", f"{CUT}\n{STAR}"], False),
+        ([f"{DPSGD}\n{RING}", "algorithm = 'localsgd'"], False),
+        ([f"{DPSGD}\n{COMPLETE}", "algorithm = 'localsgd'\ntrain.lr = 0.04"], False),
+    ],
+)
+def test_arms_that_take_the_same_means_are_noted(tmp_path: Path, arms: list[str], noted: bool) -> None:
+    tables = [f"[[arm]]\nname = '{name}'\n{arm}\n" for name, arm in zip("ab", arms, strict=True)]
+    text = ALIKE.replace("time_limit_s = 12.0", "max_rounds = 6") + "".join(tables)
+    study = study_of(written(tmp_path, text))
+    told = 'arms "a" and "b" take the means of the same nodes'
+    assert [note[: len(told)] for note in notes(study, {})] == [told] * noted
+    first, second = (run(arm, tmp_path / arm.slug).models for arm in study.experiment.arms)
+    assert np.allclose(first, second, rtol=1e-5, atol=1e-5) == noted
 
 
 @pytest.mark.parametrize(
