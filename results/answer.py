@@ -21,7 +21,7 @@ from decentral.results.metrics import (
     traffic_to_target,
 )
 from decentral.results.quantities import interval, target_shown
-from decentral.results.read import NOT_TRUSTWORTHY, Run
+from decentral.results.read import NODE, NOT_TRUSTWORTHY, Run
 from decentral.results.sweeps import (
     Trial,
     best,
@@ -46,10 +46,11 @@ def in_brief(run: Run) -> Brief:
     trying = swept(run)
     if trying is not run:
         chosen = "" if trying is None else _best(trying)
-        return *terminal_rows(run), " ".join(filter(None, (answer(run), traffic(run), chosen)))
+        sentences = answer(run), traffic(run), unlearned(run), chosen
+        return *terminal_rows(run), " ".join(filter(None, sentences))
     tried = table(run)
     rows = [[cell.text + " *" * (cell.look == "best") for cell in row] for row in tried.rows]
-    return tried.headings, rows, answer(run)
+    return tried.headings, rows, " ".join(filter(None, (answer(run), unlearned(run))))
 
 
 def answer(run: Run) -> str:
@@ -98,6 +99,36 @@ def traffic(run: Run) -> str:
     shown = {arm: _about(each[arm]) or _from_to(*_ends(each[arm])) for arm in (first, least)}
     said = f"By then a node of {first} had sent {shown[first]} MB"
     return f"{said}." if first == least else f"{said}; {least} got there with {shown[least]} MB."
+
+
+LITTLE_POINTS, LITTLE_SHARE = 0.05, 0.02
+"""Hardly a gain: of what a score in percent can still gain; of the first value of others, and of the loss."""
+
+
+def unlearned(run: Run) -> str:
+    """A warning where no arm ends with a better score or loss than chance could make of the first models."""
+    better, rows = run.metric.higher_is_better, curve_rows(run.evaluations)
+    trained = any(arm.get("train", {}).get("mode") != "none" for arm in run.settings.values())
+    if better is None or rows.empty or not run.complete or not trained:
+        return ""
+    by_node = rows.sort_values("time_s", kind="stable").groupby(NODE, observed=True)
+    first, last = (
+        end.groupby("arm", observed=True)[["score", "test_loss"]].mean()
+        for end in (by_node.head(1), by_node.tail(1))
+    )
+    gain = (last["score"] - first["score"]) * (1 if better else -1)
+    little = LITTLE_SHARE * first["score"].abs()
+    if run.metric.percent:  # a pretrained model may have less than that left to gain
+        little = LITTLE_POINTS * (1 - first["score"] if better else first["score"])
+    lower = first["test_loss"] - last["test_loss"] > LITTLE_SHARE * first["test_loss"].abs()
+    if gain.isna().all() or (gain > little).any() or lower.any():
+        return ""
+    arm = str(gain.idxmax())
+    began, ended = (target_shown(run, float(_number(end["score"][arm]))) for end in (first, last))
+    return (
+        f"No arm has learned much, at best {run.metric.title} went from {began} to {ended}: try another "
+        "train.lr, or a longer run."
+    )
 
 
 def _best(run: Run) -> str:

@@ -21,7 +21,7 @@ from decentral.errors import DecentralError
 from decentral.files import write_whole
 from decentral.launch.hosts.probe import core_count
 from decentral.results import privacy, sweeps, tables
-from decentral.results.answer import answer, in_brief, traffic
+from decentral.results.answer import answer, in_brief, traffic, unlearned
 from decentral.results.compare import (
     COSTS,
     FINAL,
@@ -139,7 +139,7 @@ def render(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         facts=facts(run),
         banner=banner(run),
         sweep=sweeps.section(run),
-        notes=[*run.manifest.get("notes", []), *lost(run)],
+        notes=[*filter(None, [unlearned(run)]), *run.manifest.get("notes", []), *lost(run)],
         comparison=comparison_table(run, compared, [name for name in first if name in tables.present(run)]),
         scores=comparison_table(run, compared, scores),
         trained="trained_avg" in scores,

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral.results.answer import answer
+from decentral.results.answer import answer, in_brief
 from decentral.results.compare import comparison, per_seed, summary
 from decentral.results.metrics import multiples, on_grid, target_of, target_over_seeds, time_to_target
 from decentral.results.read import Run, read_run
@@ -311,6 +311,14 @@ def test_the_answer_claims_no_more_than_was_measured(
     tmp_path: Path, spec: SyntheticRun, sentence: str
 ) -> None:
     assert answer(read_run(spec.write(tmp_path / "run"))) == sentence
+
+
+@pytest.mark.parametrize(("levels", "warned"), [((0.0, 0.01), True), ((0.0, 0.7), False)])
+def test_it_is_said_where_no_arm_has_learned(tmp_path: Path, levels: tuple[float, ...], warned: bool) -> None:
+    arms = tuple(SyntheticArm(name=f"{level}", level=level, spread=0.0) for level in levels)
+    run = read_run(SyntheticRun(arms=arms, seeds=(1,), target=0.5).write(tmp_path / "run"))
+    told = "No arm has learned much, at best accuracy went from 0 % to 0.95 %: try another train.lr"
+    assert (told in in_brief(run)[2], told in render(run, ())) == (warned, warned)
 
 
 def test_chance_is_not_called_an_order(run: Run) -> None:
