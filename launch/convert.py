@@ -48,11 +48,16 @@ class Converted(NamedTuple):
         toml: the experiment file; its head has the notes.
         notes: what has no counterpart, or another meaning.
         hosts: the machines, for a hosts file; none where one has all nodes.
+        advice: on what will take long; empty: nothing will.
     """
 
     toml: str
     notes: list[str]
     hosts: list[str]
+    advice: str
+
+
+_QUICKER = "Every node is tested on all test rows, which takes long: --set evaluate.samples=1000 is quicker."
 
 
 def convert(path: Path, flags: Flags) -> Converted:
@@ -79,8 +84,10 @@ def convert(path: Path, flags: Flags) -> Converted:
     ini.finish()
     head = [f"From DecentralizePy's {path.name}.", *(f"* {note}" for note in ini.notes)]
     toml = "".join(f"{line}\n" for line in (*(f"# {line}" for line in head), *_lines(document)))
+    advice = _QUICKER if document["data"]["name"] in {"cifar10", "shakespeare"} else ""
+    toml += f"# {advice}\n" * bool(advice)
     read(path, source=toml)  # refuses what is no experiment
-    return Converted(toml, ini.notes, hosts)
+    return Converted(toml, ini.notes, hosts, advice)
 
 
 def _lines(document: Mapping[str, Any]) -> Iterator[str]:
@@ -216,6 +223,10 @@ def _graph(ini: _Ini, flags: Flags) -> tuple[int, Table]:
             nodes = nodes or int(first)
             graph = read_undirected(flags.graph, nodes, flags.graph_type)
         complete = all(len(neighbors) == nodes - 1 for neighbors in graph.neighbors)
+    if older := ini.take("DATASET", "n_procs", 0):  # in files from before the graph had the number
+        if nodes not in (0, older):
+            ini.tell("DATASET", "n_procs", older, f"there are {nodes} nodes, as the flags say")
+        nodes = nodes or older
     if not nodes:
         nodes = 16
         ini.notes.append("--graph and --procs-per-machine were not given: there are 16 nodes")

@@ -287,3 +287,10 @@ def test_no_file_is_written_over() -> None:
     assert done.exit_code == 2
     assert "is there already" in done.output
     assert Path("config.toml").read_text() == "mine"
+
+
+@pytest.mark.parametrize(("flags", "nodes"), [((), 96), (("-gf", "square.edges"), 4)])
+def test_older_files_count_the_nodes(flags: tuple[str, ...], nodes: int) -> None:
+    experiment, notes = converted(INI.replace("[DATASET]", "[DATASET]\nn_procs = 96"), *flags)
+    assert experiment["nodes"] == nodes
+    assert any("n_procs = 96: there are 4 nodes" in note for note in notes) == (nodes == 4)
