@@ -7,11 +7,13 @@ import re
 import typing
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel
 
 from decentral.errors import ConfigError, choose
+from decentral.installed import page
 from decentral.launch.experiment.registry import described, settings_model, shipped
 from decentral.launch.experiment.schema import PATHS, Arm, Header, Kind, Part
 
@@ -59,7 +61,7 @@ def parts(kind: Kind) -> Iterator[Table]:
 
 
 def explain_key(word: str) -> str:
-    """What ``word`` means: a key with or without its table, a table, or a shipped part.
+    """What ``word`` means: a key, also without its table or by its symbol; a table, a part, or a column.
 
     Raises:
         ConfigError: it is none of these.
@@ -71,7 +73,7 @@ def explain_key(word: str) -> str:
     for table in every:
         for key in table.keys:
             path = f"{table.path}.{key.name}".lstrip(".")
-            if word in (path, key.name) or path.endswith(f".{word}"):
+            if word in (path, key.name) or path.endswith(f".{word}") or word in _symbols(key):
                 found.setdefault(_told(path, key), []).append(table.part)
     texts = [f"{text}\n  of {', '.join(names)}" if any(names) else text for text, names in found.items()]
     if len(found) == 1 and "." in word and word.rpartition(".")[0] in {table.path for table in every}:
@@ -83,14 +85,33 @@ def explain_key(word: str) -> str:
     for kind in kinds:
         if word == PATHS[kind]:
             texts.append(f"{word} is one of {', '.join(shipped(kind))}")
+    columns = _columns()
+    if word in columns:
+        texts.append(f"{word}, in results and summary.csv: {columns[word]}")
     if not texts:
-        known = {name for table in every for name in (table.path, table.part) if name}
+        known = {*columns, *(name for table in every for name in (table.path, table.part) if name)}
         for table in every:
             known |= {name for key in table.keys for name in (key.name, f"{table.path}.{key.name}")}
         near = choose(word, known)
         step = near if near.startswith("did") else "decentral list has the names that may stand in a file"
         raise ConfigError(f"{word} is no key of an experiment; {step}")
     return "\n\n".join(texts).replace("``", "`")
+
+
+def _symbols(key: Key) -> list[str]:
+    """What papers call a key: its meaning begins with that, as in ``K or F; ...``."""
+    match = re.match(r"(\w|\w+_\w)(?: or (\w))?[,;.:] ", f"{key.meaning} ")
+    return [] if match is None else [each for each in match.groups() if each]
+
+
+def _columns() -> dict[str, str]:
+    """What the columns of results mean, as the manual's table has it."""
+    text = Path(page("results.md")).read_text(encoding="utf-8")
+    return {
+        name: re.sub(r"\[(.*?)\]\(.*?\)", r"\1", meaning)
+        for names, meaning in re.findall(r"^\| (`.*`) \| (.*) \|$", text, re.MULTILINE)
+        for name in re.findall(r"`(\w+)`", names)
+    }
 
 
 def _told(name: str, key: Key) -> str:

@@ -156,7 +156,7 @@ class FragmentSettings(Settings):
     """Into how many fragments a model is cut (K), and by which map.
 
     Args:
-        count: K; 1: models are sent whole.
+        count: K or F; 1: models are sent whole.
         map: which parameters belong together: random ones of every tensor, random ones of the whole model,
             neighbors in it, or whole layers.
     """
@@ -283,7 +283,7 @@ class RunSettings(Settings):
     global merging"). It begins when a node's rounds are over and may end after ``time_limit_s``.
 
     Args:
-        max_rounds: local rounds of every node.
+        max_rounds: T, local rounds of every node.
         time_limit_s: seconds after which no round begins.
         clock: emulated or real time; the real network has real time in either case.
         test_after: nominal rounds between two evaluations.
@@ -496,7 +496,7 @@ class Arm(Settings):
 
     Args:
         name: of the arm, in the report.
-        nodes: n.
+        nodes: n, how many there are.
         algorithm: what nodes do in a round.
         topology: who sends to whom, for algorithms that take a graph.
         mix: a robust rule in place of the mean, for algorithms that take one (docs/attacks.md).

@@ -142,6 +142,11 @@ def test_nothing_heavy_is_imported_before_it_is_needed(arguments: list[str]) -> 
         ("adversaries.attack", "they learn class C - 1 - c"),
         ("divshare", "\nrecipients: J, per fragment; the paper takes ceil(log2 n).\n"),
         ("topology", "topology is one of bipartite, complete"),
+        ("K", "fragments.count: K or F"),
+        ("H", "train.local_steps: H"),
+        ("J", "algorithm.recipients: J"),
+        ("node_avg", "node_avg, in results and summary.csv: mean"),
+        ("node_avg_best", "summary.csv: the best point of the curve"),
         ("resume", "decentral resume --help"),
         ("", "Usage:"),
     ],
@@ -189,7 +194,7 @@ class TestPlan:
         self, command: tuple[str, ...], tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.chdir(tmp_path)
-        result = cli(*command, str(tiny), "--seeds", "1,2,3", "--set", "nodes=6")
+        result = cli(*command, str(tiny), "--seeds", "1,2,3", "--set", "nodes=6", "--set", "run.test_after=1")
         assert (result.exit_code, result.stderr) == (0, "")
         lines = result.stdout.splitlines()
         assert lines[0] == "tiny: a tiny comparison"
