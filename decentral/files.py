@@ -331,3 +331,16 @@ def read_json(path: Path) -> dict[str, Any]:
     except (OSError, ValueError, RecursionError):
         return {}
     return content if isinstance(content, dict) else {}
+
+
+_LAST_BYTES = 1 << 16
+"""Of a log, among which its last line is."""
+
+
+def last_event(log: Path) -> dict[str, Any]:
+    """The last whole line of ``log``; empty where there is none."""
+    with suppress(OSError, ValueError, IndexError), log.open("rb") as file:
+        file.seek(max(0, log.stat().st_size - _LAST_BYTES))
+        whole = [line for line in file if line.endswith(b"}\n")]  # a killed node leaves half a line
+        return dict(json.loads(whole[-1]))
+    return {}

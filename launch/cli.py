@@ -148,8 +148,8 @@ def lasting_output() -> Iterator[None]:
         sys.stdout, sys.stderr = before
 
 
-def print_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """A line per row where that fits on the terminal, else a line per column; unbroken in any case."""
+def print_table(header: Sequence[str], rows: Sequence[Sequence[str]], *, turns: bool = True) -> None:
+    """A line per row; a line per column where that does not fit on the terminal and the table ``turns``."""
     from rich.box import SIMPLE_HEAD
     from rich.console import Console
     from rich.table import Table
@@ -164,7 +164,7 @@ def print_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         for line in lines[1:]:
             table.add_row(*map(Text, line))  # Text: names may contain square brackets
         needed = console.measure(table, options=unbroken).maximum
-        if needed <= console.width or not console.is_terminal:
+        if needed <= console.width or not console.is_terminal or not turns:
             break
     console.width = max(console.width, needed)
     console.print(table)
@@ -674,7 +674,7 @@ def list_() -> None:
         width = max(map(len, entries), default=0)
         for name, description in entries.items():
             typer.echo(f"  {name:{width}}  {description}".rstrip())
-    typer.echo(f"\ndocs/ is in {PACKAGE}")
+    typer.echo(f"\ndocs/ is in {PACKAGE}; decentral runs lists what was run")
 
 
 @app.command("help")
@@ -682,10 +682,11 @@ def list_() -> None:
 def help_(
     context: typer.Context,
     key: Annotated[
-        str | None, typer.Argument(show_default=False, help="Such as train.lr, lr, train or divshare.")
+        str | None,
+        typer.Argument(show_default=False, help="Such as train.lr, K, train or node_avg."),
     ] = None,
 ) -> None:
-    """Say what a key or a table of an experiment means, or what settings a name of decentral list has."""
+    """Explain a key or a table of an experiment, a name of decentral list, or a column of results."""
     from decentral.launch.experiment.reference import explain_key
 
     root = context.find_root()
@@ -840,11 +841,23 @@ def convert(
             write_whole(path, text.encode())
     for note in converted.notes:
         typer.echo(f"NOTE: {note}")
+    if converted.advice:
+        typer.echo(converted.advice)
     words = ["run", str(out), *(["--hosts", str(out.with_suffix(".hosts"))] if converted.hosts else [])]
     typer.echo(f"{out} is written; run it with: {shlex.join([*_this_program(), *words])}")
 
 
 # A running experiment, seen from another terminal
+
+
+@app.command()
+@house_errors()
+def runs(*, out: OutOption = RUNS) -> None:
+    """List all runs in the folder of runs, the newest first."""
+    from decentral.launch.progress import watch
+
+    print_table(watch.RUNS_HEADER, [*map(watch.in_a_row, watch.every(out))], turns=False)
+    typer.echo(f"they are in {out.absolute()}")
 
 
 @app.command()

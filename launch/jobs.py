@@ -96,6 +96,10 @@ class Jobs:
             except PreflightError as error:  # what was lost may still hold its files
                 self._end(job, Outcome("failed", str(error), RunFailed.exit_code), again=False)
                 return
+        if job.resumed is not None:
+            before_s = job.resumed.wall_s()
+            self._began_s[job.number] -= before_s
+            self._display.job_resumed(job.arm.name, job.seed, job.resumed.rounds, before_s)
         self._executor.begin(job, self._display, interruption)
 
     def _end(self, job: Job, ended: Outcome, *, again: bool) -> None:

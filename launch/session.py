@@ -202,7 +202,7 @@ def _begin(
     """
     by_torch = left_to_torch(study)
     known, study = [*known, *notes(study, by_torch)], study.by_torch(by_torch)
-    experiment = study.experiment
+    experiment, display.before_s = study.experiment, 0.0
     for note in known:
         display.note(f"NOTE: {note}")
     with _session(study.runs, options, display, fleet) as session:
@@ -320,6 +320,8 @@ def _run(jobs: Sequence[Job], manifest: Manifest, session: Session) -> Path:
     session.display.add(LiveFile(folder))
     if not any(job.arm.checkpoint.asked or job.arm.run.clock == "wall" for job in jobs):
         session.display.add(Unsaved())
+    if any(job.arm.evaluate.samples is None for job in jobs):
+        session.display.add(SlowScores())
     if options.track is not None:
         session.display.add(_tracking(folder.path, options.track))
     with reporter(folder.path, session.display) if options.report else nullcontext() as write_report:
@@ -388,6 +390,28 @@ class Unsaved(View):
             step = "--set checkpoint.every_s=600 saves its middle"
             progress.note(f"NOTE: {job.arm} seed {job.seed} {told}; {step}")
             return
+
+
+class SlowScores(View):
+    """Says once that a run stands still because its models are being scored, which looks like a hang."""
+
+    every_s = 15.0
+    eager = False
+
+    def __init__(self) -> None:
+        self._before: dict[tuple[str, int], tuple[int, int]] = {}
+
+    def draw(self, progress: Progress) -> None:
+        before, self._before = self._before, {}
+        for job in progress.at_work():
+            self._before[job.arm, job.seed] = job.rounds.total(), job.scored
+            rounds, scored = before.get((job.arm, job.seed), (-1, 0))
+            if job.rounds.total() == rounds and job.scored > scored + 1:
+                told = f"{job.scored - scored} models were scored in {self.every_s:g} s, and no round ended"
+                step = "evaluate.samples = 1000 takes fewer rows for all scores but the last"
+                self.every_s = inf
+                progress.note(f"NOTE: {job.arm} seed {job.seed}: {told}; {step}")
+                return
 
 
 @contextmanager
@@ -470,6 +494,7 @@ def _go_on(seen: RunStatus, options: RunOptions, display: Progress) -> Path:
         study = study_of(_at_hand(asked, seen.manifest, folder))
         study = replace(study, runs=[run for run in study.runs if (run.arm.name, run.seed) in states])
         executor = seen.manifest["executor"]
+        display.before_s = seen.elapsed_s
         check_all(study, executor)
         warnings = differences(seen.manifest, own_modules(asked.arms)) + _differences(seen.manifest)
         for warning in warnings:
@@ -491,6 +516,7 @@ def _go_on(seen: RunStatus, options: RunOptions, display: Progress) -> Path:
                 hosts=session.hosts,
                 left=jobs,
                 warnings=warnings,
+                before_s=seen.elapsed_s,
             )
             return _run(jobs, manifest, session)
 

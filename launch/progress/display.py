@@ -86,6 +86,8 @@ class JobProgress:
     lost: set[int] = field(default_factory=set)
     past_stalls: list[dict[str, Any]] = field(default_factory=list)
     agreed: str = ""  # the state that all hosts were last said to have
+    scored: int = 0  # models so far
+    first_share: float = 0.0  # with which it was resumed
 
     def rounds_of(self, host: str | None = None) -> list[int]:
         """Finished by the nodes that are not lost, of all or of one host."""
@@ -182,6 +184,8 @@ class Progress:
     def __init__(self, *views: View, now: Callable[[], float] = time.time) -> None:
         self.now = now
         self.started_s = now()
+        self.before_s = 0.0
+        """For how long it ran before it was resumed."""
         self.jobs: dict[tuple[str, int], JobProgress] = {}
         self._told = JobProgress("", 0, 0, 0)  # of none that is shown, until one has started
         self.brief: Brief | None = None
@@ -215,6 +219,16 @@ class Progress:
         self.jobs[arm, seed] = self._told = job
         up_to = f", up to {max_rounds} rounds" if max_rounds else ""
         self._event(f"{self.title(job)}: started, {nodes} nodes{up_to}")
+
+    def job_resumed(self, arm: str, seed: int, rounds: int, before_s: float) -> None:
+        """The job that has just started goes on after so many ``rounds``, which took ``before_s``."""
+        job = self.jobs[arm, seed]
+        job.rounds.update(dict.fromkeys(range(job.nodes), rounds))
+        job.started_s, job.first_share = job.started_s - before_s, job.share()
+
+    def elapsed(self) -> str:
+        """For how long the experiment has run, in all its sessions."""
+        return duration(self.before_s + self.now() - self.started_s)
 
     def attend(self, arm: str, seed: int) -> None:
         """What is told from now on is of this one of those that run."""
@@ -281,6 +295,7 @@ class Progress:
         undefined = isnan(score) and isfinite(scores.get("loss", nan))  # no matter of a model that diverged
         self._told.scores[node] = time_s, None if undefined else score
         self._told.rounds[node] = max(self._told.rounds[node], round_)
+        self._told.scored += 1
 
     def job_moved(self, arm: str, seed: int, message: str) -> None:
         """The job's host was lost, as ``message`` says: it waits for another one."""
@@ -327,9 +342,10 @@ class Progress:
     def remaining(self) -> str:
         """``about 0:01:20 left`` for the experiment; empty while unknown."""
         share = self.share()
-        if not 0.0 < share < 1.0:
+        gained = share - sum(job.first_share for job in self.jobs.values()) / max(1, len(self.jobs))
+        if gained <= 0.0 or share >= 1.0:
             return ""
-        return f"about {duration((self.now() - self.started_s) * (1 - share) / share)} left"
+        return f"about {duration((self.now() - self.started_s) * (1 - share) / gained)} left"
 
     def _end_stall(self, job: JobProgress, worker: int) -> None:
         if (stall := job.stalls.pop(worker, None)) is not None:
@@ -381,7 +397,7 @@ class Lines(View):
 
     def say(self, progress: Progress, text: str) -> None:
         self.drawn_s = progress.now()
-        self._stream.write(f"[{duration(self.drawn_s - progress.started_s)}] {text}\n")
+        self._stream.write(f"[{progress.elapsed()}] {text}\n")
         self._stream.flush()
 
 
@@ -430,8 +446,9 @@ class LiveTable(View):
             table.add_row(*row)
         counts = (above, "above"), (len(arms) - above - len(shown), "below")
         folded = ", ".join(f"{count} {where}" for count, where in counts if count)
-        elapsed = f"elapsed {duration(now_s - progress.started_s)}"
-        total = filter(None, (elapsed, progress.remaining(), folded and f"({folded})"))
+        scored = sum(each.scored for each in progress.jobs.values())
+        elapsed, models = f"elapsed {progress.elapsed()}", f"{scored:,} scores" * (scored > 1)
+        total = filter(None, (elapsed, progress.remaining(), models, folded and f"({folded})"))
         self._show(Group(table, *below, Text("  ".join(total))))
 
     def _show(self, lines: Group) -> None:

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import json
 import signal
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from operator import itemgetter
+from datetime import datetime
+from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
 import psutil
 
 from decentral.errors import ConfigError, RunFailed, ranges
-from decentral.files import read_json
+from decentral.files import last_event, read_json
 from decentral.launch.progress.display import LIVE, LIVE_VERSION, duration, span
 from decentral.launch.run_folder.folder import TUNING, JobFolder, named
 from decentral.launch.run_folder.manifest import Launcher
@@ -29,8 +29,6 @@ SILENT_S = 5.0
 STOP_PATIENCE_S = 120.0
 """An orderly end takes some seconds and a large report some more."""
 FOLLOW_EVERY_S = 0.25
-LAST_BYTES = 2**16
-"""Of a log, among which its last line is."""
 
 Life: TypeAlias = Literal["running", "stopped", "gone", "elsewhere", "ended"]
 
@@ -67,6 +65,16 @@ class RunStatus:
         return list(sessions[-1].get("hosts", []))
 
     @property
+    def elapsed_s(self) -> float:
+        """For how long the run has run, in all its sessions, up to its end or its last sign of life."""
+        session = (self.manifest.get("resumed") or [self.manifest])[-1]
+        began, ended = session.get("started_utc"), self.manifest.get("ended_utc")
+        with suppress(TypeError, ValueError):  # it was killed before it told anything
+            last_s = self.live["written_s"] if self.live and not ended else _unix_s(ended)
+            return float(session.get("before_s", 0.0) + max(0.0, last_s - _unix_s(began)))
+        return float(session.get("before_s", 0.0))
+
+    @property
     def lives(self) -> bool:
         """Whether the run lives, as far as can be known from here."""
         if self.life == "elsewhere":
@@ -93,6 +101,10 @@ class RunStatus:
             {**entry, "state": "running"} if (entry["arm"], entry["seed"]) in running else entry
             for entry in self.manifest.get("jobs", ())
         ]
+
+
+def _unix_s(utc: Any) -> float:
+    return datetime.fromisoformat(utc).timestamp()
 
 
 def look(folder: Path) -> RunStatus:
@@ -135,13 +147,22 @@ def find(run: Path | None, out: Path) -> RunStatus:
     """
     if run is not None:
         return look(named(run, out))
+    return max(every(out), key=attrgetter("lives"))
+
+
+def every(out: Path) -> list[RunStatus]:
+    """All runs in ``out``, the newest first.
+
+    Raises:
+        ConfigError: there is none.
+    """
     runs = []
     for path in out.glob("*/"):
         with suppress(ConfigError):  # damaged: not one that can be shown without being asked for
             runs.append(look(path))
     if not runs:
         raise ConfigError(f"{out} holds no run; start one, or name a run folder or --out DIR")
-    return max(runs, key=lambda seen: (seen.lives, str(seen.manifest.get("started_utc")), seen.name))
+    return sorted(runs, key=lambda seen: (str(seen.manifest.get("started_utc")), seen.name), reverse=True)
 
 
 # How it is
@@ -159,6 +180,22 @@ def as_json(seen: RunStatus) -> dict[str, Any]:
         "jobs": seen.jobs,
         "live": seen.live if seen.lives else None,
     }
+
+
+RUNS_HEADER = ("run", "state", "done", "took", "arms", "report")
+_MOST_ARMS = 4
+
+
+def in_a_row(seen: RunStatus) -> list[str]:
+    """What ``decentral runs`` says of one, under ``RUNS_HEADER``."""
+    state = "running" if seen.lives else str(seen.manifest.get("state"))
+    if not seen.lives and state == "running":
+        state = "cut off"
+    done = sum(job["state"] == "done" for job in seen.jobs)
+    arms = [*dict.fromkeys(job["arm"] for job in seen.jobs)]
+    named = ", ".join(arms) if len(arms) <= _MOST_ARMS else f"{arms[0]} and {len(arms) - 1} more"
+    report = "yes" if (seen.run / "report.html").exists() else "no"
+    return [seen.name, state, f"{done} of {len(seen.jobs)}", duration(seen.elapsed_s), named, report]
 
 
 def status_lines(seen: RunStatus, now_s: float | None = None) -> Iterator[str]:
@@ -233,13 +270,8 @@ def _live_lines(seen: RunStatus, live: dict[str, Any], now_s: float) -> Iterator
 
 def _logged_rounds(seen: RunStatus, entry: dict[str, Any]) -> list[int]:
     """How many rounds each node of a job had finished when it wrote its last line, as far as logs say it."""
-    found = []
-    for path in (seen.folder / entry["folder"] / "nodes").glob("*.jsonl"):
-        with suppress(OSError, ValueError, KeyError, IndexError), path.open("rb") as file:
-            file.seek(max(0, path.stat().st_size - LAST_BYTES))
-            whole = [line for line in file if line.endswith(b"}\n")]  # a killed node leaves half a line
-            found.append(int(json.loads(whole[-1])["round"]))
-    return found
+    last = map(last_event, (seen.folder / entry["folder"] / "nodes").glob("*.jsonl"))
+    return [int(event["round"]) for event in last if "round" in event]
 
 
 # What it logs

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from decentral.errors import CheckpointError
-from decentral.files import sync, unwritable, write_whole
+from decentral.files import last_event, sync, unwritable, write_whole
 from decentral.launch.experiment.schema import CheckpointSettings
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.node.protocol import Saved
@@ -73,6 +73,10 @@ class Checkpoint:
                     f"{log}: has {size} bytes, the checkpoint was made after {log_bytes}: a part of the log "
                     f"is lost"
                 )
+
+    def wall_s(self) -> float:
+        """Real seconds that it took to get here, as the first node's log has them after ``go_back``."""
+        return float(last_event(self.log(0)).get("wall_s", 0.0))
 
     def go_back(self) -> None:
         """Take off every log, and remove, what is younger than this checkpoint: it will be written again.

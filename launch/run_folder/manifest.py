@@ -173,10 +173,12 @@ class Manifest:
         hosts: HostFacts,
         left: Sequence[Job],
         warnings: Sequence[str],
+        before_s: float = 0.0,
     ) -> Manifest:
         """That of a run that goes on, with its ``content`` so far and the jobs that are ``left``.
 
-        ``warnings`` say what may make its end another than it would have been.
+        ``warnings`` say what may make its end another than it would have been; ``before_s`` is for how long
+        it has run so far.
         """
         jobs, origins = list(content["jobs"]), []
         for job in left:
@@ -186,6 +188,7 @@ class Manifest:
             about = {"arm": job.arm.name, "seed": job.seed, "identity": job.identity}
             origins.append({**about, "checkpoint": checkpoint})
         session = {**_session(command, hosts), "jobs": origins, "warnings": list(warnings)}
+        session["before_s"] = round(before_s, 1)
         changed = {
             "launcher": asdict(Launcher.this()),
             "jobs": jobs,

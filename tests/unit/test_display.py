@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from decentral.launch.progress.display import Lines, LiveTable, Progress, View, duration, make_display
-from decentral.launch.session import Unsaved
+from decentral.launch.session import SlowScores, Unsaved
 
 
 class ManualClock:
@@ -321,7 +321,7 @@ def test_last_drawing_has_every_job(stream: io.StringIO, clock: ManualClock) -> 
     assert failing[-4:] == ["failed:", "node", "1", "died"]
     assert el[-8:] == ["round", "2..4", "of", "10", "0:00:00", "train_loss", "0.6", "running"]
     assert dpsgd == ["D-PSGD", "seed", "1", "waiting"]
-    assert total == ["elapsed", "0:01:05", "about", "0:00:48", "left"]
+    assert total == ["elapsed", "0:01:05", "about", "0:00:48", "left", "2", "scores"]
 
 
 def test_the_table_of_the_next_run_stands_below_what_was_said(
@@ -376,3 +376,40 @@ def test_10_000_calls_draw_a_few_times_a_second(
 )
 def test_duration(seconds: float, text: str) -> None:
     assert duration(seconds) == text
+
+
+def test_a_resumed_run_goes_on_with_its_clock_and_knows_what_is_left(
+    stream: io.StringIO, clock: ManualClock
+) -> None:
+    display = running(Lines(stream), clock, "EL", 2, 100)
+    display.before_s = 700.0
+    display.job_resumed("EL", 1, 80, 600.0)
+    assert display.remaining() == ""
+    clock.now_s += 30.0
+    for node in (0, 1):
+        display.progress(node, 85, None)
+    assert display.remaining() == "about 0:01:30 left"  # five rounds took 30 s, and fifteen are left
+    display.job_ended("EL", 1, "done", "")
+    assert lines(stream)[-1] == "[0:12:10] EL seed 1 (1 of 1): done after 0:10:30"
+
+
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_a_run_that_waits_for_its_scores_says_so_once(
+    stream: io.StringIO, clock: ManualClock, goes_on: bool
+) -> None:
+    display = running(Lines(stream), clock, "EL", 16, 1000)
+    display.add(SlowScores())
+    for node in range(16):
+        display.evaluated(node, 0, {"acc": 0.1}, 0.0)
+        display.progress(0, node if goes_on else 0, None)
+        clock.now_s += 5.0
+    told = "NOTE: EL seed 1: 3 models were scored in 15 s, and no round ended; evaluate.samples = 1000"
+    assert [told in line for line in lines(stream) if "NOTE" in line] == [True] * (not goes_on)
+
+
+def test_the_table_counts_scores(stream: io.StringIO, clock: ManualClock) -> None:
+    display = running(LiveTable(screen(stream)), clock, "EL", 16, 10)
+    for node in range(3):
+        display.evaluated(node, 0, {"acc": 0.1}, 0.0)
+    display.close()
+    assert lines(stream)[-1].endswith("3 scores")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -152,6 +153,18 @@ def test_only_what_is_left_is_run(cut_off: Path, finished: Path, reports: list[P
     assert second["checkpoint"] is None
     assert any("goes on from checkpoint" in said for said in notes.said)
     assert reports[-1] == cut_off
+
+
+def test_real_time_before_the_checkpoint_counts(cut_off: Path) -> None:
+    manifest = json.loads((cut_off / "manifest.json").read_text())
+    job = next(job for job in manifest["jobs"] if job["state"] != "done")
+    log = cut_off / job["folder"] / "nodes" / "000.jsonl"
+    # As long as before, as the checkpoint knows the length of the log.
+    slow = re.sub(r'(?<="wall_s":)[\d.e-]+', lambda found: "500".ljust(len(found[0])), log.read_text())
+    log.write_text(slow)
+    assert CliRunner().invoke(app, ["resume", str(cut_off), "--no-report"]).exit_code == 0
+    after = json.loads((cut_off / "manifest.json").read_text())["jobs"][manifest["jobs"].index(job)]
+    assert 500 < after["wall_s"] < 600
 
 
 def test_a_complete_run_says_so_and_writes_the_report_anew(

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -190,3 +191,22 @@ def test_a_recycled_pid_is_left_alone(launcher: subprocess.Popen[str], tmp_path:
     assert done.exit_code == 4
     assert "run does not run, so there is nothing to stop" in done.stderr
     assert launcher.poll() is None
+
+
+def test_all_runs_are_listed_the_newest_first(tmp_path: Path) -> None:
+    done = {"arm": "EL", "seed": 1, "folder": "el/seed-1", "state": "done"}
+    left = {**done, "arm": "SWIFT", "state": "waiting"}
+    ended = {"started_utc": "2026-01-01T10:00:00+00:00", "ended_utc": "2026-01-01T10:01:05+00:00"}
+    (run_folder(tmp_path / "old", jobs=[done], state="done", **ended) / "report.html").touch()
+    again = [{"started_utc": "2026-01-03T00:00:00+00:00", "before_s": 100.0}]
+    cut = run_folder(
+        tmp_path / "cut", jobs=[done, left], started_utc="2026-01-02T00:00:00+00:00", resumed=again
+    )
+    killed_s = datetime.fromisoformat("2026-01-03T00:00:20+00:00").timestamp()
+    (cut / "live.json").write_text(json.dumps({"v": 2, "written_s": killed_s, "job": None}))
+    (tmp_path / "no run").mkdir()
+    said = CliRunner().invoke(app, ["runs", "--out", str(tmp_path)]).output
+    assert [" ".join(line.split()) for line in said.splitlines() if "EL" in line] == [
+        "cut cut off 1 of 2 0:02:00 EL, SWIFT no",
+        "old done 1 of 1 0:01:05 EL yes",
+    ]
