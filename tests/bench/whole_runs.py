@@ -3,9 +3,9 @@
 Prints a JSON line per measurement.
 
 * ``waits``: wall time of 90 runs that wait 2 s each in place of computing, as all emulated hosts share the
-  processors of this machine. Each host has one at a time. Ten hosts are measured twice: at first they get the
-  code. ``runs_s`` is the part from the beginning of the first run to the end of the last: without the start
-  of all agents, which share the processors here, and without the report.
+  processors of this machine. Each host has one at a time. Ten hosts first get the code, and are then measured
+  before and after the one host; the mean counts. ``wall_s`` is from the command to its end, ``ended_s`` to
+  the end of the last run, before the report, and ``runs_s`` from the beginning of the first run to there.
 * ``sweep``: CPU time of all processes, here and on hosts, of the 45 runs of tests/bench/sweep.py on one host
   and on three, and whether all models are the same to the bit.
 
@@ -93,13 +93,10 @@ def tell(what: str, **about: Any) -> None:
     print(json.dumps({"what": what, **rounded}), flush=True)
 
 
-def run(experiment: Path, out: Path, *words: str | Path) -> tuple[Path, float]:
-    """``decentral run`` from the command to its end, report included; its folder, and what its runs took.
-
-    These are the seconds from the beginning of the first one to the end of the last.
-    """
+def run(experiment: Path, out: Path, *words: str | Path) -> tuple[Path, dict[str, float]]:
+    """``decentral run`` to its end, report included; its folder, and ``ended_s`` and ``runs_s``."""
     command = [sys.executable, "-P", "-m", "decentral", "run", experiment, "--out", out, *words]
-    said, at_s = list[str](), list[float]()
+    said, at_s, began_s = list[str](), list[float](), time.monotonic()
     with subprocess.Popen(
         [*map(str, command)],
         stdin=subprocess.DEVNULL,
@@ -116,7 +113,7 @@ def run(experiment: Path, out: Path, *words: str | Path) -> tuple[Path, float]:
     if process.returncode:
         sys.exit(f"exit code {process.returncode}\n{''.join(said)[-4000:]}")
     (folder,) = out.iterdir()
-    return folder, at_s[-1] - at_s[0]
+    return folder, {"ended_s": at_s[-1] - began_s, "runs_s": at_s[-1] - at_s[0]}
 
 
 def waits(lab: Lab, folder: Path, runs: int) -> None:
@@ -124,14 +121,16 @@ def waits(lab: Lab, folder: Path, runs: int) -> None:
     (folder / "waiting.py").write_text(WAITING, encoding="utf-8")
     file = folder / "waits.toml"
     file.write_text(WAITS.format(seeds=[*range(1, runs + 1)]), encoding="utf-8")
-    took_s, runs_s = dict[str, float](), dict[str, float]()
-    for use, numbers in {"first": range(1, 11), "ten": range(1, 11), "one": range(1, 2)}.items():
-        hosts = write_hosts(lab, folder / "hosts.toml", hosts=numbers, cores=1)
-        with measured(lab, "waits", runs=runs, hosts=len(numbers), first_use=use == "first") as about:
-            _, about["runs_s"] = run(file, folder / use, "--hosts", hosts, "--executor", "inline")
-        took_s[use], runs_s[use] = about["wall_s"], about["runs_s"]
-    ratios = {use: took_s["one"] / took_s[use] for use in ("first", "ten")}
-    tell("waits", runs=runs_s["one"] / runs_s["ten"], ratio=ratios["ten"], first_use=ratios["first"])
+    found: dict[str, dict[str, Any]] = {}
+    for use, count in {"first": 10, "before": 10, "one": 1, "after": 10}.items():
+        hosts = write_hosts(lab, folder / "hosts.toml", hosts=range(1, count + 1), cores=1)
+        with measured(lab, "waits", runs=runs, hosts=count, first_use=use == "first") as found[use]:
+            found[use] |= run(file, folder / use, "--hosts", hosts, "--executor", "inline")[1]
+    ratios = {
+        name: 2 * found["one"][f"{name}_s"] / (found["before"][f"{name}_s"] + found["after"][f"{name}_s"])
+        for name in ("wall", "ended", "runs")
+    }
+    tell("waits", **ratios, first_use=found["one"]["wall_s"] / found["first"]["wall_s"])
 
 
 def models(run: Path) -> dict[str, list[str]]:
