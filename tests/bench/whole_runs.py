@@ -124,8 +124,9 @@ def waits(lab: Lab, folder: Path, runs: int) -> None:
     found: dict[str, dict[str, Any]] = {}
     for use, count in {"first": 10, "before": 10, "one": 1, "after": 10}.items():
         hosts = write_hosts(lab, folder / "hosts.toml", hosts=range(1, count + 1), cores=1)
-        with measured(lab, "waits", runs=runs, hosts=count, first_use=use == "first") as found[use]:
-            found[use] |= run(file, folder / use, "--hosts", hosts, "--executor", "inline")[1]
+        with measured(lab, "waits", runs=runs, hosts=count, first_use=use == "first") as about:
+            about.update(run(file, folder / use, "--hosts", hosts, "--executor", "inline")[1])
+        found[use] = about
     ratios = {
         name: 2 * found["one"][f"{name}_s"] / (found["before"][f"{name}_s"] + found["after"][f"{name}_s"])
         for name in ("wall", "ended", "runs")
