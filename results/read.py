@@ -555,7 +555,7 @@ def read_run(folder: Path, only: tuple[str, int] | None = None) -> Run:
     if not manifest and not resolved:
         raise ConfigError(
             f"{folder}: no run folder: expected manifest.json and resolved.json in it; "
-            "give one that has them, or --out DIR, the folder of runs in which it is called so"
+            "decentral runs lists those that are, with --out DIR in another folder of runs"
         )
     reader = _Reader(folder)
     settings = {arm["name"]: arm for arm in resolved.get("arms", [])}

@@ -118,9 +118,10 @@ def look(folder: Path) -> RunStatus:
     path = folder / "manifest.json"
     manifest = read_json(path)
     if not manifest:
+        why = f"{path.name} is absent or damaged" if folder.is_dir() else "it is not there"
         raise ConfigError(
-            f"{folder} is no run folder: {path.name} is absent or damaged; give one that has it, or "
-            f"--out DIR, the folder of runs in which it is called so"
+            f"{folder} is no run folder: {why}; "
+            f"decentral runs lists those that are, with --out DIR in another folder of runs"
         )
     said = manifest.get("launcher")
     launcher = None if said is None else Launcher(**said)

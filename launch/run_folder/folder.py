@@ -107,6 +107,13 @@ _NAME_BYTES = 200
 """File systems allow 255, of which a stamp and a number take some."""
 
 
+def _plain(name: str) -> str:
+    plain = re.sub(r"[^\w.-]+", "-", name).strip("-.") or "run"
+    while len(plain.encode()) > _NAME_BYTES:
+        plain = plain[:-1]
+    return plain
+
+
 def create_run_folder(out: Path, name: str) -> RunFolder:
     """A new folder ``<out>/<name>-<UTC stamp>``; a number is added where it exists already.
 
@@ -115,10 +122,7 @@ def create_run_folder(out: Path, name: str) -> RunFolder:
     Raises:
         PreflightError: ``out`` cannot be made or written.
     """
-    plain = re.sub(r"[^\w.-]+", "-", name).strip("-.") or "run"
-    while len(plain.encode()) > _NAME_BYTES:
-        plain = plain[:-1]
-    path = first = out / f"{plain}-{datetime.now(UTC):%Y%m%d-%H%M%S}"
+    path = first = out / f"{_plain(name)}-{datetime.now(UTC):%Y%m%d-%H%M%S}"
     try:
         for number in count(2):
             try:
@@ -139,9 +143,15 @@ _TRY_EVERY_S = 0.05
 
 
 def named(run: Path, out: Path) -> Path:
-    """A folder as given, or the one of that name in ``out``."""
-    inside = out / run
-    return inside if not run.exists() and run == Path(run.name) and inside.is_dir() else run
+    """A folder as given, or the one of that name in ``out``, or there the newest of that experiment."""
+    if run.exists() or run != Path(run.name):
+        return run
+    if (out / run).is_dir():
+        return out / run
+    stamped = re.compile(rf"{re.escape(_plain(run.name))}-(\d{{8}})-(\d{{6}})(?:-(\d+))?")
+    found = [(match, path) for path in out.glob("*/") if (match := stamped.fullmatch(path.name))]
+    found.sort(key=lambda each: [int(number or 0) for number in each[0].groups()])
+    return found[-1][1] if found else run
 
 
 class FolderLock(AbstractContextManager["FolderLock"]):

@@ -210,3 +210,13 @@ def test_all_runs_are_listed_the_newest_first(tmp_path: Path) -> None:
         "cut cut off 1 of 2 0:02:00 EL, SWIFT no",
         "old done 1 of 1 0:01:05 EL yes",
     ]
+
+
+def test_the_name_of_an_experiment_means_its_newest_run(tmp_path: Path) -> None:
+    stamps = ("20260101-100000", "20260102-090000-2", "20260102-090000-10", "20260102-090000")
+    for name in (*(f"my-study-{stamp}" for stamp in stamps), "my-study-b-20270101-000000"):
+        run_folder(tmp_path / name, state="done")
+    for asked in ("my-study", "my study"):
+        assert find(Path(asked), tmp_path).name == "my-study-20260102-090000-10"
+    with pytest.raises(ConfigError, match="it is not there; decentral runs lists"):
+        find(Path("my"), tmp_path)
