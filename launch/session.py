@@ -20,6 +20,7 @@ from pydantic import ValidationError
 
 from decentral.errors import (
     ConfigError,
+    DecentralError,
     Interrupted,
     NotTrustworthy,
     PreflightError,
@@ -434,7 +435,8 @@ def reporter(folder: Path, display: Progress | None = None) -> Iterator[Callable
             if process.returncode == PreflightError.exit_code:
                 raise PreflightError(said.decode().rstrip())
             if process.returncode:
-                raise RunFailed(f"the report failed: {said.decode().rstrip() or 'see above'}")
+                why = said.decode().rstrip() or "see above"
+                raise DecentralError(f"the report failed ({why}); all that was measured is in {folder}")
             headings, rows, answer = json.loads(said)
             return headings, rows, answer
 

@@ -20,7 +20,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
-from matplotlib.ticker import MaxNLocator
+from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
 from decentral.results import metrics, privacy, sweep_figure
 from decentral.results.compare import by_result, comparison, final_scores
@@ -54,6 +54,7 @@ from decentral.results.style import (
     shared_periods,
     shown_scale,
     split_of,
+    styles_of,
 )
 from decentral.results.sweeps import MOST_ARMS, Panel, panels, swept
 from decentral.results.tables import time_label, time_term, times_shown
@@ -80,8 +81,8 @@ def plots(run: Run) -> list[Plot]:
     target = metrics.target_of(run)
     origin = "" if target is None else target.origin
     apart = bool(metrics.asynchronous_arms(run))
-    shaded = "Shaded: nodes were away, the darker the more. " if len(run.away) else ""
-    periods = "Shaded: periods of the timeline that all arms share. " if shared_periods(run) else ""
+    shaded = "Grey: nodes were away, the stronger the more. " if len(run.away) else ""
+    periods = "Yellow: periods of the timeline that all arms share. " if shared_periods(run) else ""
     over_time = f"Over time, since nodes of asynchronous arms share no rounds. {shaded}" if apart else ""
     score = run.metric.title[:1].upper() + run.metric.title[1:]
     found = [
@@ -278,7 +279,7 @@ _FAR_APART = 3.0
 def _curve_styles(run: Run) -> dict[str, ArmStyle]:
     """Those of ``arm_styles``; of many arms, all but the best are thin."""
     first = set(by_result(run, comparison(run))["arm"].head(_MOST_CURVES))
-    return {arm: replace(style, thin=arm not in first) for arm, style in arm_styles(run.arms).items()}
+    return {arm: replace(style, thin=arm not in first) for arm, style in styles_of(run).items()}
 
 
 def score_over_time(run: Run) -> Figure | None:
@@ -316,7 +317,10 @@ def score_over_bytes(run: Run) -> Figure | None:
             drawn.append(draw_curve(axes, rows, "total_bytes", "node_avg", style, **common))
     fit_y(axes, *score_range(run))
     if axes.get_xscale() == "log":
+        low, high = axes.get_xlim()
+        axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 300 * low else (1,)))
         axes.xaxis.set_major_formatter("{x:g}")
+        axes.xaxis.set_minor_formatter(NullFormatter())
     target = metrics.target_of(run)
     if target is not None:
         _draw_target(axes, target.value * shown_scale(run), target_shown(run, target.value))
@@ -399,7 +403,7 @@ def target_bars(run: Run) -> Figure | None:
         return None
     arms = metrics.target_over_seeds(times).set_index("arm")
     shown = times_shown(times)
-    styles = {arm: style for arm, style in arm_styles(run.arms).items() if arm in arms.index}
+    styles = {arm: style for arm, style in styles_of(run).items() if arm in arms.index}
     figure, (axes,) = new_figure(height=0.95 + 0.36 * len(styles))
     for place, (arm, style) in enumerate(reversed(styles.items())):
         row: pd.Series = arms.loc[[arm]].iloc[0]
@@ -645,7 +649,7 @@ def fate_bars(run: Run) -> Figure | None:
     table = table[table["made_bytes"] > 0].set_index("arm")
     if table.empty or table["made_bytes"].equals(table["delivered_bytes"]):
         return None
-    styles = {arm: style for arm, style in arm_styles(run.arms).items() if arm in table.index}
+    styles = {arm: style for arm, style in styles_of(run).items() if arm in table.index}
     present = {name: look for name, look in _FATES.items() if (table[f"{name}_bytes"] > 0).any()}
     totals = dict(zip(table.index, MB.each(table["made_bytes"] / table["nodes"]), strict=True))
     figure, (axes,) = new_figure(height=1.2 + 0.36 * len(styles))

@@ -14,11 +14,13 @@ import numpy.typing as npt
 import pandas as pd
 from matplotlib import font_manager
 from matplotlib.axes import Axes
+from matplotlib.colors import to_hex, to_rgb
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import MaxNLocator
 
 from decentral.results.metrics import across_seeds, curve_rows
+from decentral.results.periods import changes_in
 from decentral.results.read import Run
 
 Format: TypeAlias = Literal["png", "pdf", "svg"]
@@ -31,6 +33,8 @@ GREY = "#555555"
 SEEDS_DRAWN = range(2, 6)
 _LONGEST_LABEL = 42
 _ROW = 86
+_PALEST = 0.55
+"""Share of white in the colour of an arm's first value."""
 # Any, since the keys of rc_context are typed as a closed list.
 _RC: Any = {
     "font.family": "DejaVu Sans",
@@ -77,6 +81,25 @@ def arm_styles(arms: Sequence[str]) -> dict[str, ArmStyle]:
         arm: ArmStyle(printable(arm), PALETTE[i % len(PALETTE)], MARKERS[i % len(MARKERS)])
         for i, arm in enumerate(arms)
     }
+
+
+def styles_of(run: Run) -> dict[str, ArmStyle]:
+    """``arm_styles`` of a run. In a sweep of several arms each keeps its colour, in a shade per value."""
+    variants = run.resolved.get("variants") or {}
+    families: dict[str, list[str]] = {}
+    for arm in run.arms:
+        families.setdefault(variants[arm]["arm"] if arm in variants else arm, []).append(arm)
+    if len(families) == 1:
+        return arm_styles(run.arms)
+    found = {}
+    for number, (family, style) in enumerate(arm_styles(list(families)).items()):
+        arms = families[family]
+        for place, (arm, white) in enumerate(
+            zip(arms, np.linspace(0, _PALEST, len(arms))[::-1], strict=True)
+        ):
+            color = to_hex(white + (1 - white) * np.array(to_rgb(style.color))) if white else style.color
+            found[arm] = ArmStyle(printable(arm), color, MARKERS[(number + place) % len(MARKERS)])
+    return {arm: found[arm] for arm in run.arms}
 
 
 def printable(text: str) -> str:
@@ -195,22 +218,12 @@ def shade_absences(axes: Axes, run: Run) -> None:
     axes.set(xlim=(left, right), ylim=limits)
 
 
-_CHANGES = ("cut", "rate_mbps", "rate_factor", "latency_ms", "latency_factor", "compute_factor")
-"""What a period of a timeline can change, besides who is away."""
-
-
 def shared_periods(run: Run) -> list[tuple[float, float, str]]:
     """When all arms had other conditions: begin and end in seconds (infinite: none), and what was changed."""
     timelines = [arm.get("timeline") or [] for arm in run.settings.values()]
     found = []
     for period in timelines[0] if timelines else ():
-        held = {key: period.get(key) for key in _CHANGES}
-        neutral = {key for key, value in held.items() if value == 1.0 and key.endswith("_factor")}
-        told = [
-            key.replace("_", " ") + ("" if value is True else f" {value:g}")
-            for key, value in held.items()
-            if value is not None and value is not False and key not in neutral
-        ]
+        told = changes_in(period)
         if told and all(period in others for others in timelines):
             found.append((period.get("from_s") or 0.0, period.get("until_s") or math.inf, ", ".join(told)))
     return found
@@ -221,7 +234,7 @@ def shade_periods(axes: Axes, run: Run) -> None:
     left, right = axes.get_xlim()
     seen = [period for period in shared_periods(run) if period[0] < right]
     for place, (begin, end, text) in enumerate(seen):
-        axes.axvspan(max(begin, left), min(end, right), color="#8a8a8a", alpha=0.13, linewidth=0, zorder=0)
+        axes.axvspan(max(begin, left), min(end, right), color="#F0E442", alpha=0.22, linewidth=0, zorder=0)
         about: Any = {"xycoords": ("data", "axes fraction"), "textcoords": "offset points"}
         axes.annotate(
             text, (max(begin, left), 1.0), (3, -9 - 9 * (place % 3)), fontsize=6.5, color=GREY, **about
@@ -365,7 +378,7 @@ def encode(figure: Figure, kind: Format) -> bytes:
 
 def by_arm(run: Run, table: pd.DataFrame) -> Iterator[tuple[str, ArmStyle, pd.DataFrame]]:
     """Name, style and rows of every arm in ``table``, in the order of the experiment."""
-    for arm, style in arm_styles(run.arms).items():
+    for arm, style in styles_of(run).items():
         rows = table[table["arm"] == arm]
         if len(rows):
             yield arm, style, rows

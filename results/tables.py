@@ -41,6 +41,7 @@ from decentral.results.metrics import (
     traffic_to_target,
     utilisation,
 )
+from decentral.results.periods import in_words
 from decentral.results.quantities import (
     DASH,
     MB,
@@ -223,7 +224,7 @@ def terminal_rows(run: Run, width: int = TERMINAL_WIDTH) -> tuple[list[str], lis
 
 def _narrow(title: str) -> str:
     for words, fewer in (
-        (" per node (MB)", " (MB)"),
+        (" per node (MB)", " (MB/node)"),
         ("consensus distance", "consensus"),
         ("rows told from others", "rows told"),
         ("models linked to their node", "linked"),
@@ -427,7 +428,7 @@ _CONTENTION = {
     "both, tcp": "both: uplinks and downlinks, proportionally fair",
     "real": "that of the hosts' own links",
 }
-_MOST_GRAPHS = 6
+_MOST_GRAPHS, _MOST_PERIODS = 6, 4
 _CONCURRENCY = {None: DASH, "all": "all: one transfer per destination"}
 
 
@@ -471,10 +472,19 @@ def graphs(run: Run) -> str:
 
 
 def emulation_facts(run: Run) -> list[tuple[str, str]]:
-    """Contention, concurrency and compute rule in a few words; ``differs between arms`` where they do."""
+    """Links, conditions and compute rule in a few words; ``differs between arms`` where they do."""
     columns = [_of_arm(run, arm) for arm in run.arms]
     found = []
-    for name in ("contention", "concurrency", "compute"):
+    for name in (
+        "network",
+        "uplinks",
+        "pairs",
+        "latency",
+        "conditions",
+        "contention",
+        "concurrency",
+        "compute",
+    ):
         values = {column.get(name, DASH) for column in columns} - {DASH}
         if values:
             found.append((name, values.pop() if len(values) == 1 else "differs between arms"))
@@ -509,23 +519,24 @@ def _of_arm(run: Run, arm: str) -> dict[str, str]:
     # Over the real network rounds last so long, but for a nanosecond, which is as long as training takes.
     lasts = clock_of(run).startswith("wall") and (contention != "real" or max(seconds, default=0) < 1e-6)
     flush = {True: "cuts transfers in progress", False: "lets transfers in progress go on"}
-    changes = (
-        [f"change: {len(periods)} periods, see its timeline"] if (periods := settings.get("timeline")) else []
-    )
+    periods = settings.get("timeline") or []
+    changes = [*map(in_words, periods[:_MOST_PERIODS])]
+    if len(periods) > _MOST_PERIODS:
+        changes.append(f"{len(periods) - _MOST_PERIODS} more periods, see Settings")
     if moves := settings.get("mobility"):
         changes.append(f"nodes move: {moves['name']}")
     cut, concurrency = held.get("abort_on_flush"), held.get("concurrency")
-    # A star's latency is that of one access link, of which a message passes two.
-    access_links = 2.0 if network.get("name") == "star" else 1.0
+    pair_mbps = [each / 1e6 for each in held.get("pair_bps", ())]
     return {
         "network": str(network.get("name") or DASH),
         "uplinks": _uplinks(run, arm),
+        "pairs": span(pair_mbps[0], pair_mbps[1], "Mbit/s") if pair_mbps else DASH,
         "contention": _CONTENTION.get("both, tcp" if tcp and contention == "both" else contention, DASH),
         "concurrency": _CONCURRENCY.get(concurrency, f"{concurrency} per sender")
         + ("" if held.get("incoming", "all") == "all" else f", {held['incoming']} per receiver"),
         "TCP": "headers, acknowledgements, slow start after a pause" if tcp else DASH,
         "a flush": flush[cut] if isinstance(cut, bool) else DASH,
-        "latency": scaled(held.get("latency_ms"), access_links, " ms"),
+        "latency": DASH if contention == "real" else _latency(held),
         "overhead per message": _both(
             scaled(held.get("overhead_bytes"), 1.0, " B"), scaled(held.get("overhead_s"), 1e3, " ms")
         ),
@@ -533,10 +544,20 @@ def _of_arm(run: Run, arm: str) -> dict[str, str]:
             scaled(held.get("loss"), 100.0, " %"), scaled(held.get("jitter_s"), 1e3, " ms")
         ),
         "messages lost for good": scaled(held.get("message_loss"), 100.0, " %"),
-        "conditions": ", ".join(changes) or "constant",
+        "conditions": "; ".join(changes) or "constant",
         "compute": "real time (wall clock)" if lasts else compute_rule(settings) or DASH,
         "compute time per round": DASH if lasts or not seconds else span(min(seconds), max(seconds), "s"),
     }
+
+
+def _latency(held: Mapping[str, Any]) -> str:
+    """From node to node, as the log has it; else as it was asked for, where that is a number."""
+    if "latency_s" in held:
+        return span(1e3 * held["latency_s"][0], 1e3 * held["latency_s"][1], "ms")
+    asked = held.get("latency_ms")
+    # A star's latency is that of one access link, of which a message passes two.
+    access_links = 2.0 if held.get("name") == "star" else 1.0
+    return scaled(asked, access_links, " ms") if isinstance(asked, int | float) else DASH
 
 
 def _both(first: str, second: str) -> str:
@@ -550,7 +571,7 @@ def _uplinks(run: Run, arm: str) -> str:
     for _, row in table[table["arm"] == arm].iterrows():
         name = "" if row["rate_class"] == ALIKE else f"{row['rate_class']} "
         count = row["nodes"] / max(1, seeds)
-        rate = "" if row["rate_class"] == UNLIMITED else f"{rates(row)} "
+        rate = "" if row["rate_class"] == UNLIMITED else f"at {rates(row)} "
         parts.append(f"{count:g} {name}{rate}".strip())
     return "; ".join(parts) or DASH
 

@@ -13,7 +13,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
 from decentral.results.read import JOB, Run
-from decentral.results.style import arm_styles, new_figure, patch_legend
+from decentral.results.style import new_figure, patch_legend, styles_of
 from decentral.results.tables import time_label
 
 ROUNDS = 4
@@ -36,7 +36,7 @@ def timeline(run: Run) -> Figure | None:
     if shown.empty:
         return None
     seeds = shown.groupby("arm", observed=True, sort=True)["seed"].min()
-    panels = [(arm, style, int(seeds[arm])) for arm, style in arm_styles(run.arms).items() if arm in seeds]
+    panels = [(arm, style, int(seeds[arm])) for arm, style in styles_of(run).items() if arm in seeds]
     end = min(_horizon(run), float(shown["end_s"].max()))
     most = 6 if len(panels) <= 2 else 4 if len(panels) <= 4 else 2
     chosen = [shown_nodes(_of(run.network.uplinks, arm, seed), most) for arm, _, seed in panels]

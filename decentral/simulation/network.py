@@ -254,6 +254,12 @@ class NetworkModel:
             tcp_bps = np.maximum(1.0, 8 * packet_bytes * NS_PER_S / (self.round_trip_ns * slowness))
         return tcp_bps if self.pair_bps is None else np.minimum(self.pair_bps, tcp_bps)
 
+    def between(self, of_pairs: AnyArray | None) -> list[float]:
+        """The least and the most of finite values, shape (n, n), over all links; empty without any."""
+        values = np.empty(0) if of_pairs is None else of_pairs[~self.within]
+        values = values[np.isfinite(values)]
+        return [float(values.min()), float(values.max())] if values.size else []
+
     @property
     def unlimited(self) -> bool:
         """True where no rate limits any transfer: each takes its overhead and no longer."""
@@ -1143,7 +1149,10 @@ def flows_of(model: NetworkModel) -> Flows:
 def describe(model: NetworkModel, compute_ns: Sequence[int]) -> dict[str, Value]:
     """Fields of the header event that state the network's rules and every node's nominal seconds a round."""
     settings = model.settings
+    latency_ns, pair_bps = model.between(model.latency_ns), model.between(model.pair_bps)
     return {
+        **({"latency_s": [each / NS_PER_S for each in latency_ns]} if latency_ns else {}),
+        **({"pair_bps": pair_bps} if pair_bps else {}),
         "contention": "real" if model.real else settings.contention,
         "concurrency": settings.concurrency,
         "abort_on_flush": settings.abort_on_flush,

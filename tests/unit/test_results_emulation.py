@@ -6,8 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
+from decentral.launch.cli import app
 from decentral.results.read import NOT_TRUSTWORTHY, read_run
+from decentral.results.report import render
 from decentral.results.tables import (
     compute_rule,
     emulation_facts,
@@ -27,7 +30,7 @@ def test_contention_concurrency_and_compute_are_stated(tmp_path: Path) -> None:
     headings, rows = emulation_table(run)
     assert headings == ["setting", "all arms"]
     shown = dict(rows)
-    assert shown["uplinks"] == "2 fast 60 Mbit/s; 2 slow 12 Mbit/s"
+    assert shown["uplinks"] == "2 fast at 60 Mbit/s; 2 slow at 12 Mbit/s"
     assert shown["latency"] == "2 ms"
     assert shown["a flush"] == "lets transfers in progress go on"
     assert shown["compute time per round"] == "0.25 s"
@@ -93,3 +96,57 @@ def test_links_over_tcp_are_stated(tmp_path: Path) -> None:
     arms = SyntheticArm(name="a"), SyntheticArm(name="b", settings={"network": links})
     _, rows = emulation_table(read_run(SyntheticRun(arms=arms, seeds=(1,)).write(tmp_path / "run")))
     assert ["TCP", "\N{EN DASH}", "headers, acknowledgements, slow start after a pause"] in rows
+
+
+LINKS = """
+name = "links"
+nodes = 3
+algorithm = "dpsgd"
+topology = "complete"
+data = { name = "quadratic", d = 4 }
+train = { lr = 0.05, batch = 1, local_steps = 1 }
+run = { max_rounds = 2, test_after = 1 }
+"""
+
+
+@pytest.mark.parametrize(
+    ("lines", "told"),
+    [
+        (
+            "network = { name = 'file', latency_ms = 'm.csv', pair_mbps = 20.0 }",
+            {"latency": "5 to 20 ms", "pairs": "20 Mbit/s"},
+        ),
+        (
+            "network = { name = 'file', latency_ms = 3.0, pair_mbps = 'm.csv' }",
+            {"latency": "3 ms", "pairs": "5 to 20 Mbit/s"},
+        ),
+        ("network = { name = 'file', path = 'latency.csv' }", {"latency": "5 to 20 ms"}),
+        ("network = { name = 'aws10', latency = 'file' }", {"latency": "1 ms"}),
+        (
+            "network = { name = 'star', stragglers = 1, sd_mbps = 0.0 }\n"
+            "timeline = [{from_s = 1.0, rate_factor = 0.5}, {until_s = 0.5, nodes = [0, 1], away = true}]",
+            {
+                "uplinks": "2 fast at 60 Mbit/s; 1 slow at 12 Mbit/s",
+                "latency": "2 ms",
+                "conditions": "from 1 s on: rate factor 0.5; 0 to 0.5 s, nodes 0-1: away",
+            },
+        ),
+    ],
+)
+def test_what_was_run_has_the_links_however_they_were_given(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: str, told: dict[str, str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("m.csv", "latency.csv"):
+        Path(name).write_text("0,5,20\n5,0,10\n20,10,0\n")
+    Path("links.toml").write_text(f"{LINKS}{lines}\n")
+    done = CliRunner().invoke(app, ["run", "links.toml", "--executor=inline", "--out=runs", "--no-report"])
+    assert done.exit_code == 0, done.output
+    (folder,) = Path("runs").iterdir()
+    run = read_run(folder)
+    assert dict(emulation_facts(run)).items() >= told.items()
+    assert told["latency"] in render(run, ())
+    assert f"latency {told['latency']}" in CliRunner().invoke(app, ["validate", "links.toml"]).output
+    for log in folder.glob("*/*/network.jsonl"):  # as of a run that was killed
+        log.unlink()
+    assert "What was run" in render(read_run(folder), ())

@@ -146,7 +146,7 @@ def test_runs_without_a_network_have_empty_frames_and_no_problem(tmp_path: Path)
     assert utilisation_table(old) is None
     assert staleness_table(old) is None
     headings, _ = terminal_rows(old)
-    assert "sent (MB)" in headings
+    assert "sent (MB/node)" in headings
     assert not any("attempted" in heading for heading in headings)
 
 
