@@ -9,6 +9,7 @@ from typing import TypeAlias
 import numpy as np
 import pandas as pd
 
+from decentral.results.compare import best_arms, comparison
 from decentral.results.metrics import (
     INTERVAL_SEEDS,
     Target,
@@ -44,13 +45,19 @@ Brief: TypeAlias = tuple[Sequence[str], Sequence[Sequence[str]], str]
 def in_brief(run: Run) -> Brief:
     """What the terminal shows of a run: its arms side by side, or the values that it tried."""
     trying = swept(run)
+    sentences: tuple[str, ...]
     if trying is not run:
         chosen = "" if trying is None else _best(trying)
-        sentences = answer(run), traffic(run), unlearned(run), chosen
-        return *terminal_rows(run), " ".join(filter(None, sentences))
-    tried = table(run)
-    rows = [[cell.text + " *" * (cell.look == "best") for cell in row] for row in tried.rows]
-    return tried.headings, rows, " ".join(filter(None, (answer(run), unlearned(run))))
+        headings, rows = terminal_rows(run)
+        sentences = answer(run), traffic(run), ends(run), unlearned(run), chosen
+    else:
+        tried = table(run)
+        headings = list(tried.headings)
+        rows = [[cell.text + " *" * (cell.look == "best") for cell in row] for row in tried.rows]
+        sentences = answer(run), ends(run), unlearned(run)
+    star = "the best of its arm" if trying is run and has_choices(run) else "better by more than chance"
+    legend = f"* {star}\n" if any(cell.endswith(" *") for row in rows for cell in row[1:]) else ""
+    return headings, rows, legend + " ".join(filter(None, sentences))
 
 
 def answer(run: Run) -> str:
@@ -101,6 +108,46 @@ def traffic(run: Run) -> str:
     return f"{said}." if first == least else f"{said}; {least} got there with {shown[least]} MB."
 
 
+def ends(run: Run) -> str:
+    """What the ``answer`` would hide of the final scores.
+
+    That the first arm at the target ends worse than that, or behind another; of a sweep, how arms compare
+    with their best values.
+    """
+    if not run.complete or run.metric.higher_is_better is None or len(run.arms) < 2:
+        return ""
+    if swept(run) is run:
+        return _at_their_best(run)
+    table, target = comparison(run).set_index("arm", drop=False), target_of(run)
+    if target is None or not isinstance(first := table["fastest"].iloc[0], str):
+        return ""
+    scores, sign = table["node_avg"], 1 if run.metric.higher_is_better else -1
+    said = []
+    if sign * scores[first] < sign * target.value:
+        said.append(f"{first} ends worse than the target, with {_score(run, scores[first])}")
+    if (top := best_arms(run, table).get("node_avg", first)) != first:
+        said.append(f"{top} ends best, with {_score(run, scores[top])}")
+    return f"But {', and '.join(said)}." if said else ""
+
+
+def _at_their_best(run: Run) -> str:
+    groups = by_condition(run)
+    if len(groups) > 1 or not has_choices(run):
+        return ""
+    tops = list(best(run, next(iter(groups.values()))).values())
+    if len(tops) < 2 or min(trial.seeds for trial in tops) < INTERVAL_SEEDS:
+        return ""
+    ahead = leader(run, tops)
+    if ahead is None:
+        return "With these values no arm ends better than every other by more than chance."
+    fair = "but its values were chosen by that very score: [tune] is fair"
+    return f"With these values {ahead.arm} ends better than every other{f', {fair}' * bool(ahead.choice)}."
+
+
+def _score(run: Run, value: float) -> str:
+    return target_shown(run, float(_number(value)))
+
+
 LITTLE_POINTS, LITTLE_SHARE = 0.05, 0.02
 """Hardly a gain: of what a score in percent can still gain; of the first value of others, and of the loss."""
 
@@ -124,7 +171,7 @@ def unlearned(run: Run) -> str:
     if gain.isna().all() or (gain > little).any() or lower.any():
         return ""
     arm = str(gain.idxmax())
-    began, ended = (target_shown(run, float(_number(end["score"][arm]))) for end in (first, last))
+    began, ended = (_score(run, end["score"][arm]) for end in (first, last))
     return (
         f"No arm has learned much, at best {run.metric.title} went from {began} to {ended}: try another "
         "train.lr, or a longer run."
@@ -155,9 +202,7 @@ def _choices(trials: Mapping[str, Trial]) -> str:
     each = {arm: told(trial.choice) for arm, trial in trials.items()}
     if len(each) > 1 and len({*each.values()}) == 1:
         return f", for every arm: {next(iter(each.values()))}"
-    return ": " + (
-        "; ".join(f"{arm} with {values}" if values else arm for arm, values in each.items()) or "none"
-    )
+    return ": " + ("; ".join(f"{arm} with {values}" for arm, values in each.items() if values) or "none")
 
 
 def _leading(trial: Trial | None) -> str:
@@ -256,11 +301,15 @@ def _ends(seeds: pd.DataFrame) -> tuple[float, float]:
 def _about(seeds: pd.DataFrame) -> str:
     """``1.8 ± 1.0`` as the tables have it, in two digits of the half-width; empty where there is none.
 
-    ``seeds`` has two columns, between which each lies.
+    ``seeds`` has two columns, between which each lies. Where the interval would reach below 0, it is between
+    what all of them lie: ``0.08 to 0.24``.
     """
     middle, half = interval(seeds.to_numpy(dtype=np.float64))
     if not 0.005 * middle < half < math.inf:
         return ""
+    if half >= middle:
+        low, high = float(seeds.iloc[:, 0].min()), float(seeds.iloc[:, 1].max())
+        return _from_to(low, high) if low else f"at most {_number(high)}"
     decimals = max(0, 1 - math.floor(math.log10(half)))
     return f"{middle:.{decimals}f} ± {half:.{decimals}f}"
 

@@ -21,7 +21,7 @@ from decentral.errors import DecentralError
 from decentral.files import write_whole
 from decentral.launch.hosts.probe import core_count
 from decentral.results import privacy, sweeps, tables
-from decentral.results.answer import answer, in_brief, traffic, unlearned
+from decentral.results.answer import answer, ends, in_brief, traffic, unlearned
 from decentral.results.compare import (
     COSTS,
     FINAL,
@@ -134,7 +134,7 @@ def render(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
     return _template().render(
         run=run,
         answer=answer(run),
-        sent=traffic(run),
+        sent=" ".join(filter(None, (traffic(run), ends(run)))),
         reading=reading(run),
         facts=facts(run),
         banner=banner(run),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -158,7 +158,7 @@ def _marked(run: Run) -> set[Trial]:
     """What ``_marks`` says."""
     groups = by_condition(run).values()
     if has_choices(run):
-        return {trial for among in groups for trial in best(run, among).values()}
+        return {trial for among in groups for trial in best(run, among).values() if trial.choice}
     return {trial for among in groups if (trial := leader(run, among)) is not None}
 
 
@@ -328,7 +328,7 @@ def _laid_out(run: Run, cells: Mapping[Trial, Cell]) -> Table:
         key = (trial.arm, *(_cell(trial.values[line]) for line in lines))
         rows.setdefault(key, {})[_cell(trial.values[last])] = cell
     headings = {spelled(value): stated(last, value) for value in run.resolved["sweep"][last]}
-    headings |= {DASH: DASH} if any(trial.values[last] is None for trial in cells) else {}
+    headings |= {DASH: f"without {last}"} if any(trial.values[last] is None for trial in cells) else {}
     body = [[*map(Cell, key), *(row.get(value, Cell("")) for value in headings)] for key, row in rows.items()]
     return Table(["arm", *lines, *headings.values()], body, 1 + len(lines))
 
@@ -354,7 +354,9 @@ def slower(run: Run) -> Table | None:
                 for line, value in trial.values.items()
             )
         ]
-        cells[trial] = Cell(times_as_long(trial, same[0]) if len(same) == 1 else DASH)
+        for than in same:  # several where a key means nothing for this arm
+            values = {line: than.values[line] if own is None else own for line, own in trial.values.items()}
+            cells[replace(trial, values=values)] = Cell(times_as_long(trial, than))
     return _laid_out(run, cells)
 
 

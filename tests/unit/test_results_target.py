@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral.results.answer import answer, in_brief
+from decentral.results.answer import answer, ends, in_brief
 from decentral.results.compare import comparison, per_seed, summary
 from decentral.results.metrics import multiples, on_grid, target_of, target_over_seeds, time_to_target
 from decentral.results.read import Run, read_run
@@ -321,12 +321,22 @@ def test_it_is_said_where_no_arm_has_learned(tmp_path: Path, levels: tuple[float
     assert (told in in_brief(run)[2], told in render(run, ())) == (warned, warned)
 
 
+def test_it_is_said_where_the_first_arm_ends_worse(tmp_path: Path) -> None:
+    folder = SyntheticRun(arms=(FAST, SLOW), target=0.5).write(tmp_path / "run")
+    assert ends(read_run(folder)) == ""
+    for log in folder.glob("arm-0/*/nodes/*.jsonl"):
+        edit(log, lambda line: line.update(test_acc=0.4) if line.get("final") else None)
+    told = ends(read_run(folder))
+    assert told.startswith("But fast ends worse than the target, with 40 %, and slow ends best, with ")
+    assert told in render(read_run(folder), ())
+
+
 def test_chance_is_not_called_an_order(run: Run) -> None:
     """Three seeds of which one speaks against the others; then three that agree."""
     curves = {"mosaic": (1.0, 2.0, 3.0), "el": (1.5, 2.5, 2.6)}
     assert "which of them is faster cannot be told" in answer(reaching(run, curves))
     curves = {"mosaic": (1.0, 2.0, 3.0), "el": (2.0, 4.1, 6.1)}
-    assert answer(reaching(run, curves)).endswith("after 2.0 ± 2.5 s; el needed 2.031 ± 0.080 times as long.")
+    assert answer(reaching(run, curves)).endswith("after 0.99 to 3 s; el needed 2.031 ± 0.080 times as long.")
 
 
 Scores = dict[str, list[list[tuple[float, float]]]]

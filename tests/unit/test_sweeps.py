@@ -28,6 +28,7 @@ from decentral.results.conditions import is_condition
 from decentral.results.notebook import Results
 from decentral.results.quantities import DASH
 from decentral.results.read import read_run
+from decentral.results.style import PALETTE, styles_of
 from decentral.results.sweeps import Trial, edges, section, stated, times_as_long
 from tests.harness import written
 from tests.unit.test_repository import ROOT
@@ -380,3 +381,22 @@ def test_a_killed_choice_goes_on(tmp_path: Path) -> None:
     result = CliRunner().invoke(app, ["resume", folder.name, "--out", str(tmp_path / "runs"), "--no-report"])
     assert result.exit_code == 0, result.output
     assert models(folder) == models(whole)
+
+
+def test_an_arm_without_the_key_is_compared_with_every_value(tmp_path: Path) -> None:
+    text = EXPERIMENT.replace(RATES, '"fragments.count" = [1, 4]').replace("[1, 2]", "[1, 2, 3]")
+    made, told = run(tmp_path, f"target = 3.0{text}", "--set", "train.lr=0.05", "--set", "run.max_rounds=100")
+    found = read_run(made)
+    assert re.fullmatch(r"Best of what was tried: Mosaic with fragments.count = \d\.", answer(found))
+    # On one ring both take the same means.
+    assert "With these values no arm ends better than every other by more than chance." in told
+    assert "* the best of its arm" in told
+    shown = section(found)
+    assert shown is not None
+    assert shown.table.headings[-1] == "without fragments.count"
+    assert [sum(cell.look == "best" for cell in row) for row in shown.table.rows] == [1, 0]
+    assert shown.slower is not None
+    assert [cell.text for cell in shown.slower[1].rows[0]] == ["D-PSGD", *["1.00 (1.00 to 1.00)"] * 2]
+    colors = {arm: style.color for arm, style in styles_of(found).items()}
+    assert (colors["Mosaic count=4"], colors["D-PSGD"]) == PALETTE[:2]
+    assert colors["Mosaic count=1"] not in PALETTE
