@@ -531,7 +531,7 @@ def validate(*, context: typer.Context, **_: Any) -> None:
 def _show_plan(study: Study, given: Mapping[str, Any], hosts: Hosts | None) -> None:
     """Check ``study`` and print what its arms would do, and what each of ``hosts`` would bear."""
     from decentral.launch.experiment.sweep import tuned_conditions
-    from decentral.launch.plan.plan import PLAN_HEADER, alike, check_hosts, plan_rows, processes
+    from decentral.launch.plan.plan import PLAN_HEADER, alike, check_hosts, links, plan_rows, processes
     from decentral.launch.plan.trial import check_all, left_to_torch, notes, target_note
 
     executor, whole = given["executor"], list[str]()
@@ -541,6 +541,10 @@ def _show_plan(study: Study, given: Mapping[str, Any], hosts: Hosts | None) -> N
     typer.echo(_title(study.experiment))
     print_table(PLAN_HEADER, plan_rows(alike(study)))
     typer.echo("compute: of a round without jitter; messages and sent: per node and round")
+    if not all(run.world.synchronous for run in study.arms):
+        typer.echo("asynchronous arms send less where links are busy: run --dry-run --predict tells how much")
+    for line in links(alike(study)):
+        typer.echo(line)
     typer.echo(processes(study, executor))
     if hosts is not None:
         _show_hosts(study, hosts, whole)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TypeAlias
 
+import numpy as np
+
 from decentral import NS_PER_S
 from decentral.errors import ranges
 from decentral.launch.experiment import registry
@@ -20,6 +22,7 @@ from decentral.launch.plan.study import Study
 from decentral.launch.plan.traffic import sent, sent_to_others
 from decentral.launch.run_folder.files import check_sizes
 from decentral.simulation import positions, presets
+from decentral.simulation.network import BPS_PER_MBPS, NS_PER_MS
 from decentral.tasks import partition
 from decentral.topology import files
 
@@ -106,6 +109,42 @@ def _compute_time(run: Run) -> str:
     shortest, longest = f"{min(times_s):.4g}", f"{max(times_s):.4g}"
     times = f"{shortest} s" if shortest == longest else f"{shortest} to {longest} s"
     return f"{times} on average, by rows" if arm.train.full_epochs else times
+
+
+_MOST_NETWORKS = 6
+
+
+def links(runs: Sequence[Run]) -> list[str]:
+    """A line on every network that ``runs`` have, as it is under their seed; none where there are many."""
+    arms: dict[str, list[str]] = {}
+    for run in runs:
+        arms.setdefault(_network(run), []).append(run.arm.name)
+    if len(arms) > _MOST_NETWORKS:
+        return []
+    if len(arms) == 1:
+        return [f"network: {told}" for told in arms]
+    return [f"network of {', '.join(who)}: {told}" for told, who in arms.items()]
+
+
+def _network(run: Run) -> str:
+    arm, model = run.arm, run.world.network
+    uplinks = model.uplink_bps[np.isfinite(model.uplink_bps)]
+    spans = {
+        "uplinks": ([uplinks.min(), uplinks.max()] if uplinks.size else [], BPS_PER_MBPS, "Mbit/s"),
+        "pairs": (model.between(model.pair_bps), BPS_PER_MBPS, "Mbit/s"),
+        "latency": ([] if model.real else model.between(model.latency_ns), NS_PER_MS, "ms"),
+    }
+    told = [arm.network.name]
+    if stragglers := arm.network.settings.get("stragglers"):
+        told.append(_counted(stragglers, "straggler"))
+    for what, (ends, per_unit, unit) in spans.items():
+        if any(ends):
+            told.append(
+                f"{what} {' to '.join(dict.fromkeys(f'{end / per_unit:.3g}' for end in ends))} {unit}"
+            )
+    if arm.timeline:
+        told.append(f"a timeline of {_counted(len(arm.timeline), 'period')}")
+    return ", ".join(told)
 
 
 def _counted(count: int, noun: str) -> str:

@@ -43,7 +43,8 @@ def predict(runs: Sequence[Run], rounds: int, display: Progress) -> list[Predict
         with Interruption().installed() as interruption:
             for run in runs:
                 about = run.arm.name, run.seed
-                display.job_started(*about, run.arm.nodes, rounds, run.world.outline.metric.name)
+                metric, n = run.world.outline.metric.name, run.arm.nodes
+                display.job_started(*about, n, rounds, metric, unscored=range(n))  # nothing is learned
                 found.append(_predict(run, rounds, display, interruption))
                 display.job_ended(*about, "done", "")
     finally:
@@ -105,7 +106,7 @@ def tables(predictions: Sequence[Prediction]) -> list[tuple[str, Sequence[str], 
     attempted = ("attempted", "delivered", "replaced", "dropped")
     return [
         (
-            "in a whole run: payload in messages; what is left is in flight",
+            "in a whole run, of all nodes together: payload in messages; what is left is in flight",
             ("arm", "seed", "emulated time", "rounds", *attempted, "emulated rounds"),
             totals,
         ),

@@ -238,7 +238,13 @@ def notes(study: Study, by_torch: Mapping[str, str]) -> list[str]:
     """
     once = Once()
     found = common({f'arm "{run.arm.name}"': _notes(run, by_torch, once) for run in study.arms})
-    return [*same_models(study.arms), *found, *_apart(alike(study)), *_over_tcp(study.arms)]
+    return [
+        *same_models(study.arms),
+        *found,
+        *_without_graph(study.arms),
+        *_apart(alike(study)),
+        *_over_tcp(study.arms),
+    ]
 
 
 def _notes(run: Run, by_torch: Mapping[str, str], once: Once) -> list[str]:
@@ -256,6 +262,16 @@ def _notes(run: Run, by_torch: Mapping[str, str], once: Once) -> list[str]:
         + ([] if why is None else [f"torch trains the nodes, which takes longer than a compiled step: {why}"])
         + [f"{part}: {text}" for part, text in made_of.items() if text is not None]
     )
+
+
+def _without_graph(runs: Sequence[Run]) -> Iterator[str]:
+    """A note where an algorithm of the user's own reaches all nodes, and other arms are bound to a graph."""
+    bound = next((run.arm for run in runs if run.arm.topology is not None), None)
+    for name in dict.fromkeys(run.arm.algorithm.name for run in runs if run.arm.topology is None):
+        if bound is not None and module_of(name) is not None:
+            told = f"has no graph, so node.peers are all other nodes, while arm {shown(bound.name)} has one"
+            step = "to use it, add a field topology and choose from node.partners(self.topology)"
+            yield sentence("algorithm.name", name, told, step)
 
 
 def _apart(runs: Sequence[Run]) -> Iterator[str]:

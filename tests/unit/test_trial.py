@@ -393,6 +393,13 @@ def test_what_tcp_would_add_is_looked_for_all_along_a_timeline(tmp_path: Path) -
     assert notes(digits(tmp_path, slow, "timeline=[{from_s=0.0, latency_ms=0.1}]"), {}) == []
 
 
+def test_an_own_algorithm_without_the_graph_of_others_is_noted(tmp_path: Path) -> None:
+    own = '[[arm]]\nname = "own"\nalgorithm = "decentral.nodes.swift_push:SwiftPush"\n'
+    other = '[[arm]]\nname = "ring"\nalgorithm = "dpsgd"\n'
+    told = 'has no graph, so node.peers are all other nodes, while arm "ring" has one'
+    assert any(told in note for note in notes(study_of(written(tmp_path, SLOW + own + other)), {}))
+
+
 @pytest.mark.parametrize(("target", "noted"), [(0.05, True), (0.9, False)])
 def test_a_target_that_the_untrained_model_reaches_is_noted(
     tmp_path: Path, target: float, noted: bool
