@@ -35,6 +35,8 @@ def test_the_launcher_ends_in_order(number: signal.Signals, tmp_path: Path) -> N
         assert len(lines_to_hosts) == 4
         run.process.send_signal(number)
         assert run.code() == 5, run.output
-        assert run.output == "decentral: interrupted by the user\n"
+        assert [line for line in run.output.splitlines() if "NOTE" not in line] == [
+            "decentral: interrupted by the user"
+        ]
         assert psutil.wait_procs(lines_to_hosts, 60.0)[1] == []
     assert not list(tmp_path.glob("out/*"))

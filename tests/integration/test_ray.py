@@ -51,6 +51,13 @@ print(json.dumps([cluster.address, raylets]), flush=True)
 sys.stdin.read()
 cluster.shutdown()
 """
+MISSED = """
+import ray, sys, time
+ray.init("auto")
+while sum(node["Alive"] for node in ray.nodes()) > int(sys.argv[1]):
+    time.sleep(0.2)
+"""
+"""Ends once Ray has noticed which nodes were killed."""
 
 
 @pytest.fixture(scope="module")
@@ -164,6 +171,7 @@ def test_whole_runs_of_a_lost_ray_node_go_elsewhere(raylets: dict[str, int], tmp
     """All of its processes are killed, as above."""
     with Run(tmp_path / "here", SWEEP, "--executor", "inline") as here:
         assert here.code(200) == 0, here.output
+    subprocess.run([sys.executable, "-c", MISSED, str(len(raylets))], check=True)
     with Run(tmp_path / "run", SWEEP, "--ray", "auto") as run:
         doomed = [host["host"] for host in run.manifest["hosts"] if list(raylets)[-1][:8] in host["host"]]
         wait_for("nothing runs there", lambda: at_work(run, *doomed), START_S)
