@@ -19,6 +19,7 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from math import inf
 from operator import attrgetter, index
 from typing import ClassVar, Protocol, TypeAlias, TypeVar
 
@@ -228,6 +229,7 @@ class FailedPeers(dict[int, int]):
         super().__init__()
         self._clock = clock
         self._silent_s: dict[int, float] = {}
+        self._asked_s = -inf
 
     def add(self, peer: int, at_ns: int, grace_s: float) -> None:
         """``peer`` has ended and is given up at ``at_ns``; its payloads may come for another ``grace_s``."""
@@ -243,9 +245,13 @@ class FailedPeers(dict[int, int]):
         return peer in self._silent_s and self._clock() >= self._silent_s[peer]
 
     def grace_s(self) -> float | None:
-        """Real seconds until the next peer is silent; None where all are."""
-        now_s = self._clock()
-        return min((at_s - now_s for at_s in self._silent_s.values() if at_s > now_s), default=None)
+        """Real seconds until the next peer is silent; None where all were when this was last asked.
+
+        So who has just found a peer not ``silent`` never waits for it without a limit.
+        """
+        before_s, self._asked_s = self._asked_s, self._clock()
+        left = (at_s - self._asked_s for at_s in self._silent_s.values() if at_s > before_s)
+        return min((max(0.0, each) for each in left), default=None)
 
 
 T = TypeVar("T")

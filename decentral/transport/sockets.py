@@ -436,8 +436,7 @@ class ZmqClient(Stateful):
     Args:
         node: this node's id.
         observer: the observer's number; the timekeeper's is the next.
-        transport: carries payloads; its context makes the control socket too. If it listens for workers on
-            other hosts, ``connect`` is to be called before anything is told.
+        transport: carries payloads; its context makes the control socket too.
         folder: where the run's sockets live.
         batch_bytes: most payload that travels together.
         timeout_s: liveness timeout of a wait.
@@ -479,8 +478,6 @@ class ZmqClient(Stateful):
         self._control, self._control_ms = control, -1
         self._timekeeper = observer + 1
         self._address = ipc_address(folder, TIMEKEEPER)
-        if transport.endpoint is None:
-            control.connect(self._address)
         self._control_poller = zmq.Poller()
         self._control_poller.register(control, zmq.POLLIN)
         self._poller = zmq.Poller()
@@ -496,14 +493,15 @@ class ZmqClient(Stateful):
         """Nothing is sent any more; the sockets are the transport's."""
 
     def connect(self, book: PeerAddresses) -> None:
-        """Learn where workers on other hosts are, the timekeeper perhaps among them; once, before all else.
+        """Learn where workers on other hosts are, and connect to the timekeeper; once, before all else.
+
+        The timekeeper listens by now: a connection that finds nobody is tried again only after 0.1 s.
 
         Raises:
             RuntimeError: it has a book already, or workers on other hosts and no socket for them.
         """
         self._transport.connect(book)
-        if self._transport.endpoint is not None:
-            self._transport.dial(self._control, self._timekeeper, self._address)
+        self._transport.dial(self._control, self._timekeeper, self._address)
 
     def greet(self, save: Callable[[int], Saved] | None = None) -> None:
         """Tell the timekeeper that this worker can be told something; without checkpoints nodes need not.

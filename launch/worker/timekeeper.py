@@ -55,7 +55,8 @@ class TimekeeperSocket:
     def __init__(self, folder: Path, listen: Listen | None = None, n: int | None = None) -> None:
         self._n = INFINITE_NS if n is None else n
         self._refused: Counter[str] = Counter()
-        self._unsent: defaultdict[int, list[NodeFailed]] = defaultdict(list)
+        self._unsent: defaultdict[int, list[protocol.TimekeeperMessage]] = defaultdict(list)
+        """For nodes that are not connected yet: in real time others go on without waiting for them."""
         self._present: set[int] = set()
         """Workers that have said that they can be told something."""
         self._asked: tuple[int, float] | None = None
@@ -234,10 +235,9 @@ class TimekeeperSocket:
 
     def _tell(self, timekeeper_messages: Iterable[protocol.TimekeeperMessage]) -> None:
         for timekeeper_message in timekeeper_messages:
-            if not self._send(timekeeper_message.node, timekeeper_message) and isinstance(
-                timekeeper_message, NodeFailed
-            ):
-                self._unsent[timekeeper_message.node].append(timekeeper_message)
+            node = timekeeper_message.node
+            if node in self._unsent or not self._send(node, timekeeper_message):
+                self._unsent[node].append(timekeeper_message)
 
     def close(self) -> None:
         """Close the socket; may be called twice."""
@@ -265,8 +265,8 @@ class TimekeeperSocket:
         if word[0] != node or (isinstance(word, AdvanceRequest | protocol.Leave) and node == self._n):
             self._refused["sender"] += 1
             return None
-        for gone in self._unsent.pop(node, ()):
-            self._send(node, gone)
+        for unsent in self._unsent.pop(node, ()):
+            self._send(node, unsent)
         return word
 
     def _send(self, node: int, word: protocol.FromTimekeeper) -> bool:

@@ -158,6 +158,14 @@ def test_a_payload_that_is_here_counts_though_the_grace_is_over() -> None:
     assert client.now_s == 5.0
 
 
+def test_a_grace_that_ends_between_two_looks_still_ends_the_wait() -> None:
+    losses = FailedPeers(clock=iter([0.0, 1.9, 2.1, 2.2]).__next__)
+    losses.add(1, 99, 2.0)
+    assert not losses.silent(1)
+    assert losses.grace_s() == 0.0
+    assert losses.grace_s() is None
+
+
 class Killed(Exception):
     """What ends a node's process in the middle."""
 

@@ -46,6 +46,7 @@ class Worker:
             batch_bytes=64,
             timeout_s=TIMEOUT_S,
         )
+        self.client.connect({})
         self.client.greet(lambda number: Saved(0, "00", 0))
         assert self.told() == Present(0)
 

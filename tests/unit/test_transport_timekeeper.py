@@ -17,7 +17,7 @@ import zmq
 from decentral.codec import encode
 from decentral.errors import PreflightError, RunFailed
 from decentral.launch.worker.timekeeper import TimekeeperSocket
-from decentral.messages import ANY, MessageInfo, Role, Totals
+from decentral.messages import ANY, MessageInfo, Role, Served, Totals
 from decentral.node.protocol import (
     AdvanceRequest,
     Enqueue,
@@ -168,6 +168,20 @@ def test_words_of_both_kinds_of_connection_count(
     assert sorted(keeping.told.left) == [0, 1, 2]
     assert keeping.failure is None
     assert not keeping.endpoint.refused
+
+
+def test_who_connects_late_hears_what_it_was_told_before(keeping: Keeping, dial: Dial) -> None:
+    """In real time a node may be asked for its model before it has said anything."""
+    early = [TransferUpdate(1, [Served(0, sequence, -1 - sequence, False)], []) for sequence in range(2)]
+    keeping.told._messages += early
+    first = dial(0)
+    first.send(encode(advance_request(0)))
+    assert first.poll(int(1000 * LONG_S))
+    late = dial(1)
+    late.send(encode(advance_request(1)))
+    for expected in [*early, TransferUpdate(1, [], [5])]:
+        assert late.poll(int(1000 * LONG_S))
+        assert decode_from_timekeeper(late.recv()) == expected
 
 
 @pytest.mark.parametrize("by", ["ipc", "tcp"])
