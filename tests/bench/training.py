@@ -1,4 +1,4 @@
-"""Training speed of whole runs over the best plain loop: ``python tests/bench/training.py --nodes 16``.
+"""Training speed of whole runs over the best plain loop: ``python -m tests.bench.training --nodes 16``.
 
 The hand-tuned loop (tests/bench/handtuned.py, one process per core) is measured before and after every run,
 in the same invocation, and each ratio divides by the mean of both; the median over ``--repeats`` is what
