@@ -119,6 +119,12 @@ _SHOWN_LENGTH = 60
 _NOT_SET = "(not set)"
 
 
+def listed(words: Iterable[str]) -> str:
+    """One or more words as a sentence has them: a, b and c."""
+    *first, last = words
+    return f"{', '.join(first)} and {last}" if first else last
+
+
 def shown(value: object) -> str:
     """``value`` as the file would spell it, cut to a readable length unless it is a path."""
     text = _spelled(value)

@@ -9,6 +9,7 @@ from typing import TypeAlias
 import numpy as np
 import pandas as pd
 
+from decentral.errors import listed
 from decentral.results.compare import best_arms, comparison
 from decentral.results.metrics import (
     INTERVAL_SEEDS,
@@ -221,7 +222,7 @@ def _compared(run: Run, target: Target) -> str:
         return f"{who} {goal} within {_number(times['below_s'].min())} s."
     if not isinstance(table["fastest"].iloc[0], str):
         each = [f"{arm} in {row['reached']} of {row['n']}" for arm, row in table.iterrows() if row["reached"]]
-        return f"No arm reached {goal} with every seed: {_listed(each)}."
+        return f"No arm reached {goal} with every seed: {listed(each)}."
     return _first(run, times, table, goal)
 
 
@@ -239,7 +240,7 @@ def _first(run: Run, times: pd.DataFrame, table: pd.DataFrame, goal: str) -> str
         # Who did not get there with every seed may have been before them with some.
         some = (unsure["reached"] > 0) & (unsure["never"] > 0)
         how = f"reached {goal} with every seed" if some.any() else f"were the first to reach {goal}"
-        return f"{_listed([fastest, *level])} {how}; which of them is faster cannot be told."
+        return f"{listed([fastest, *level])} {how}; which of them is faster cannot be told."
     then = _next(times, others)
     if not unsure.empty:
         how = {1: "", 2: " with both seeds,"}.get(len(lead), " with every seed,")
@@ -321,7 +322,3 @@ def _from_to(low: float, high: float) -> str:
 def _number(value: float) -> str:
     """In three digits."""
     return f"{float(f'{value:.3g}'):g}"
-
-
-def _listed(words: Sequence[str]) -> str:
-    return " and ".join(filter(None, [", ".join(words[:-1]), words[-1]]))

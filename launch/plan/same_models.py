@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Hashable, Iterable, Iterator, S
 from itertools import product
 from typing import Any
 
-from decentral.errors import shown
+from decentral.errors import listed, shown
 from decentral.launch.experiment.run import Run
 from decentral.launch.experiment.schema import Arm, FragmentSettings
 
@@ -23,15 +23,15 @@ def same_models(runs: Sequence[Run]) -> Iterator[str]:
     algorithms = {run.arm.algorithm.name for run in runs}
     same = _groups(runs, lambda run: _as_known(run, algorithms).model_dump_json(exclude=_NOT_DECISIVE))
     for arms in same:
-        told = f"arms {_listed(shown(arm.name) for arm in arms)} do the same, so expect the same models"
+        told = f"arms {listed(shown(arm.name) for arm in arms)} do the same, so expect the same models"
         names = dict.fromkeys(arm.algorithm.name for arm in arms)
-        why = f"with these settings {_listed(names)} are the same algorithm"
+        why = f"with these settings {listed(names)} are the same algorithm"
         yield f"{told}: {why if len(names) > 1 else 'no other setting differs'}"
     plain = [run for run in runs if _takes_plain_means(run.arm)]
     for arms in _groups(plain, lambda run: run.arm.model_dump_json(exclude=_NOT_DECISIVE | _HOW_MEANS_COME)):
         for alike in _groups([run for run in plain if run.arm in arms], _means):
             if alike not in same:
-                told = f"arms {_listed(shown(arm.name) for arm in alike)} take the means of the same nodes"
+                told = f"arms {listed(shown(arm.name) for arm in alike)} take the means of the same nodes"
                 yield f"{told}, so only time and traffic can differ, not models after as many rounds"
 
 
@@ -86,8 +86,3 @@ def _as_known(run: Run, algorithms: Container[str]) -> Arm:
     same = arm.algorithm.model_copy(update={"name": name, "settings": settings})
     whole = {"fragments": FragmentSettings()} if arm.fragments.count == 1 else {}  # however it is not cut
     return arm.model_copy(update={"algorithm": same, **whole})
-
-
-def _listed(words: Iterable[str]) -> str:
-    *first, last = words
-    return f"{', '.join(first)} and {last}" if first else last

@@ -35,7 +35,7 @@ def test_the_launcher_ends_in_order(number: signal.Signals, tmp_path: Path) -> N
         assert len(lines_to_hosts) == 4
         run.process.send_signal(number)
         assert run.code() == 5, run.output
-        assert [line for line in run.output.splitlines() if "NOTE" not in line] == [
+        assert [line for line in run.output.splitlines() if "NOTE: network.tcp" not in line] == [
             "decentral: interrupted by the user"
         ]
         assert psutil.wait_procs(lines_to_hosts, 60.0)[1] == []

@@ -474,7 +474,7 @@ def test_arms_that_will_give_the_same_models_are_noted(
     tables = [f"[[arm]]\nname = '{name}'\n{arm}\n" for name, arm in zip("ab", arms, strict=True)]
     study = study_of(written(tmp_path, f"{ALIKE}{shared}\n{''.join(tables)}"))
     told = f'arms "a" and "b" do the same, so expect the same models: {note}'
-    assert [each for each in notes(study, {}) if "do the same" in each] == ([] if note is None else [told])
+    assert [each for each in notes(study, {}) if "take the means" not in each] == ([told] if note else [])
     first, second = (run(arm, tmp_path / arm.slug).models for arm in study.experiment.arms)
     assert np.allclose(first, second, rtol=1e-5, atol=1e-5) == (note is not None)
 
