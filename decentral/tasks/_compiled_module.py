@@ -144,8 +144,7 @@ def compiled_steps(
         return [mean.detach(), *(each for each in found if each is not None)]
 
     recording = parts.recorded(gradients, inputs, targets)
-    size, settings = len(parts.x), settings_of(sgd)
-    known = len(change.known(settings, 1))
+    size, known = len(parts.x), len(change.known(settings_of(sgd), 1))
 
     def write(program: Program) -> None:
         tensors = parts.tensors(program)
@@ -181,26 +180,22 @@ def compiled_steps(
         size=size,
         variances=parts.variances,
         descent=change,
-        settings=settings,
         draws=recording.draws,
     )
     if not recording.draws:  # torch would draw others
         batch = [each[: sgd.batch] for each in sample]
         mean, *expected = gradients(*parts.examples(len(batch[0]), *batch))
-        _check(made, parts.x, batch, mean, _shortened_to(parts.flat(expected, reached), sgd.clip_norm))
+        _compare(_tried(made, known, parts.x, batch), mean.numpy())
+        _compare(made.gradient, _shortened_to(parts.flat(expected, reached), sgd.clip_norm))
     return made
 
 
-def _check(
-    steps: CompiledSteps, x: FloatArray, batch: Sequence[AnyArray], loss: torch.Tensor, gradient: FloatArray
-) -> None:
-    """Compare loss and gradient of a ``batch`` with those of torch."""
+def _tried(steps: CompiledSteps, known: int, x: FloatArray, batch: Sequence[AnyArray]) -> FloatArray:
+    """The loss of a step on ``batch``, which needs to know so many numbers."""
     inputs, targets = batch
     means = np.zeros((steps.descent.means, steps.size), dtype=np.float32)
-    known = np.zeros((1, len(steps.descent.known(steps.settings, 1))), dtype=np.float32)
     sizes, seeds = np.array([len(inputs)]), np.zeros(1, dtype=np.int64)
-    _compare(steps.train(x.copy(), means, known, seeds, (sizes, inputs, targets)), loss.numpy())
-    _compare(steps.gradient, gradient)
+    return steps.train(x.copy(), means, np.zeros((1, known), np.float32), seeds, (sizes, inputs, targets))
 
 
 def _shortened_to(gradient: FloatArray, clip_norm: float | None) -> FloatArray:

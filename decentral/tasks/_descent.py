@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from decentral.compiled.functions import root
 from decentral.compiled.loops import Value
 from decentral.compiled.program import Program
-from decentral.compiled.tensors import Tensor, Unknown
+from decentral.compiled.tensors import Tensor
 from decentral.tasks.base import Sgd
-from decentral.tasks.optimizers import left_to_torch, settings_of
+from decentral.tasks.optimizers import settings_of
 
 
 class Descent(NamedTuple):
@@ -29,13 +29,7 @@ class Descent(NamedTuple):
 
 
 def descent(sgd: Sgd) -> Descent:
-    """The step that is asked for.
-
-    Raises:
-        Unknown: torch must do it.
-    """
-    if (why := left_to_torch(sgd)) is not None:
-        raise Unknown(why)
+    """The step of an optimizer that is not ``left_to_torch``."""
     settings = settings_of(sgd)
     if "betas" in settings:
         return Descent(2, _known_to_adam, _adam)

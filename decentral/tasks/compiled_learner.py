@@ -34,7 +34,6 @@ class CompiledSteps:
         size: of a flat model.
         variances: where a model has statistics that cannot be negative.
         descent: what the optimizer does.
-        settings: of the optimizer, by torch's names.
         draws: whether random numbers are drawn.
 
     Attributes:
@@ -49,10 +48,9 @@ class CompiledSteps:
         size: int,
         variances: Sequence[slice],
         descent: Descent,
-        settings: Mapping[str, Any],
         draws: bool,
     ) -> None:
-        self.code, self.size, self.descent, self.settings, self.draws = code, size, descent, settings, draws
+        self.code, self.size, self.descent, self.draws = code, size, descent, draws
         self._constants, self._variances, self.gradient = constants, variances, aligned(size)
         self._places = constants.ctypes.data, self.gradient.ctypes.data
 
@@ -64,7 +62,6 @@ class CompiledSteps:
             size=self.size,
             variances=self._variances,
             descent=self.descent,
-            settings=self.settings,
             draws=self.draws,
         )
         return make, ()
@@ -102,11 +99,15 @@ class CompiledLearner:
         steps: of the optimizer; learners share them, as one trains at a time.
         rows: the training split.
         shard: where this node's rows are in its arrays.
-        sgd: as ``steps`` have it.
+        sgd: with the batches and the kind of step that ``steps`` are made for.
+        settings: of the optimizer, by torch's names.
     """
 
-    def __init__(self, steps: CompiledSteps, *, rows: Rows, shard: IntArray, sgd: Sgd) -> None:
+    def __init__(
+        self, steps: CompiledSteps, *, rows: Rows, shard: IntArray, sgd: Sgd, settings: Mapping[str, Any]
+    ) -> None:
         self._compiled, self._rows, self._shard, self._sgd = steps, rows, shard, sgd
+        self._settings = settings
         self._x = aligned(steps.size)
         self._means = np.zeros((steps.descent.means, steps.size), dtype=np.float32)
         self._steps = np.zeros(2, dtype=np.int64)
@@ -129,7 +130,14 @@ class CompiledLearner:
         if self._schedule is not None or self._compiled.code.memory_bytes > _MOST_MEMORY_BYTES:
             return None
         rows = Rows(self._rows.inputs, self._rows.labels)
-        return partial(CompiledLearner, self._compiled, rows=rows, shard=self._shard, sgd=self._sgd)
+        return partial(
+            CompiledLearner,
+            self._compiled,
+            rows=rows,
+            shard=self._shard,
+            sgd=self._sgd,
+            settings=self._settings,
+        )
 
     def at(self, now_ns: int) -> None:
         """The next call of ``train`` begins at this time of the run's clock."""
@@ -176,13 +184,13 @@ class CompiledLearner:
         if not self._remembers:
             if len(self._settled) < steps:
                 self._settled = np.array(
-                    [self._compiled.descent.known(self._compiled.settings, 1)] * steps, np.float32
+                    [self._compiled.descent.known(self._settings, 1)] * steps, np.float32
                 )
             return self._settled
         return np.array([self._next() for _ in range(steps)], dtype=np.float32)
 
     def _next(self) -> Sequence[float]:
-        settings, every_ns = self._compiled.settings, self._sgd.schedule_ns
+        settings, every_ns = self._settings, self._sgd.schedule_ns
         if self._schedule is not None:
             settings = self._schedule.at(
                 int(self._steps[0]) if every_ns is None else self._now_ns // every_ns

@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property, partial
 from math import nan
@@ -33,6 +33,7 @@ from decentral.tasks.exchanged_means import MeansLearner, WithMeans
 from decentral.tasks.flat_model import Factory, FlatModel, agree, draw, in_mode, views
 from decentral.tasks.lanes import Lanes, StackedLearner, find_lanes
 from decentral.tasks.learner import TorchLearner
+from decentral.tasks.optimizers import left_to_torch, settings_of
 from decentral.tasks.rows import Prepare, Rows
 from decentral.tasks.scores import Loss, Score, Undefined, accuracy, cross_entropy, undefined
 
@@ -108,7 +109,7 @@ class LoadedTorchTask:
         self._device = "cpu"
         self._model: FlatModel | None = None
         self._lanes: dict[int, Lanes | None] = {}
-        self._steps: dict[str, CompiledSteps | None] = {}
+        self._steps: dict[Hashable, CompiledSteps | None] = {}
         self._draws = Draws()
         self._recomputed: set[str] = set()
         """Layers whose statistics are."""
@@ -234,7 +235,7 @@ class LoadedTorchTask:
         """A learner whose steps are compiled; else one that trains together with others, or alone."""
         model, loss, prepare, places = self._computes, self._loss, self._prepare_to_train, train.at(shard)
         if (steps := self._compiled_steps(sgd)) is not None:
-            return CompiledLearner(steps, rows=train, shard=places, sgd=sgd)
+            return CompiledLearner(steps, rows=train, shard=places, sgd=sgd, settings=settings_of(sgd))
         if sgd.plain:
             if sgd.batch not in self._lanes:
                 rows = self._splits["train"]
@@ -251,18 +252,22 @@ class LoadedTorchTask:
         if self._splits["train"].read is not None:
             self.left_to_torch = "rows that are drawn anew for every batch"
             return None
-        if repr(sgd) not in self._steps:
-            from decentral.compiled.tensors import Unknown
-            from decentral.tasks._compiled_module import compiled_steps
+        from decentral.compiled.tensors import Unknown
+        from decentral.tasks._compiled_module import compiled_steps
+        from decentral.tasks._descent import descent
 
+        if (why := left_to_torch(sgd)) is not None:
+            self.left_to_torch = why
+            return None
+        key = sgd.batch, sgd.clip_norm, descent(sgd)  # a sweep over rates and the like has the same code
+        if key not in self._steps:
             try:
-                steps = compiled_steps(
+                self._steps[key] = compiled_steps(
                     self._computes, self._sample(), sgd, self._loss, self._prepare_to_train
                 )
-                self._steps[repr(sgd)] = steps
             except Unknown as error:
-                self._steps[repr(sgd)], self.left_to_torch = None, str(error)
-        return self._steps[repr(sgd)]
+                self._steps[key], self.left_to_torch = None, str(error)
+        return self._steps[key]
 
     @property
     def _compiles(self) -> bool:

@@ -248,8 +248,13 @@ def settings_of(sgd: Sgd) -> Mapping[str, Any]:
     It is not made for that: torch would load its compiler, which takes longer than many runs.
     """
     wanted = _wanted(sgd)
-    known = inspect.signature(_kinds("optimizer")[wanted.name]).parameters.values()
-    return {**{each.name: each.default for each in known}, **wanted.settings, "lr": sgd.lr}
+    return {**_defaults(wanted.name), **wanted.settings, "lr": sgd.lr}
+
+
+@cache
+def _defaults(optimizer: str) -> Mapping[str, Any]:
+    known = inspect.signature(_kinds("optimizer")[optimizer]).parameters.values()
+    return {each.name: each.default for each in known}
 
 
 def schedule_of(sgd: Sgd) -> Schedule | None:

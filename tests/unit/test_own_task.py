@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -16,6 +18,7 @@ from torch.utils.data import Dataset, TensorDataset
 from decentral import task
 from decentral.errors import ConfigError
 from decentral.launch.plan.compose import compose
+from decentral.tasks._compiled_module import compiled_steps
 from decentral.tasks.base import LoadedTask, Sgd, Task, TorchClass, outline, size_of
 from decentral.tasks.compiled_learner import CompiledLearner
 from decentral.tasks.exchanged_means import with_means
@@ -45,9 +48,9 @@ def loaded(**changes: Any) -> LoadedTorchTask:
     return found
 
 
-def trained(of: LoadedTask) -> bytes:
+def trained(of: LoadedTask, sgd: Sgd = SGD) -> bytes:
     """A model after some steps, from a fixed start."""
-    learner = of.learner(np.arange(50), SGD)
+    learner = of.learner(np.arange(50), sgd)
     learner.x[:] = of.initial(1)
     learner.train(10, np.random.default_rng(1))
     return learner.x.tobytes()
@@ -682,6 +685,21 @@ def test_a_test_split_may_have_numbers_of_another_type() -> None:
     other = loaded(train=(X, Y), test=(X, Y), prepare=torch.Tensor.float)
     expected = other.evaluate(other.initial(1), "test")
     assert of.evaluate(of.initial(1), "test") == pytest.approx(expected, rel=1e-5)
+
+
+def test_a_sweep_over_rates_is_compiled_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every learner has the settings that it was asked for, whatever was trained before."""
+    adam = TorchClass("Adam", {})
+    alike = [SGD, replace(SGD, lr=0.3), replace(SGD, weight_decay=0.1)]
+    others = [{"batch": 4}, {"clip_norm": 0.1}, {"momentum": 0.5}, {"optimizer": adam}]
+    again = [{"momentum": 0.9}, {"optimizer": adam, "lr": 0.01}]
+    asked = [*alike, *(replace(SGD, **changed) for changed in (*others, *again))]
+    expected = [trained(loaded(), sgd) for sgd in asked]
+    assert len(set(expected)) == len(asked)
+    counted, of = Mock(wraps=compiled_steps), loaded()
+    monkeypatch.setattr("decentral.tasks._compiled_module.compiled_steps", counted)
+    assert [trained(of, sgd) for sgd in asked] == expected
+    assert counted.call_count == 1 + len(others)
 
 
 def test_a_processor_that_cannot_fuse_leaves_all_to_torch(monkeypatch: pytest.MonkeyPatch) -> None:
