@@ -13,23 +13,22 @@ from __future__ import annotations
 import json
 import os
 import resource
-import shutil
 import signal
 import socket
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from selectors import EVENT_READ, EVENT_WRITE
 
 import msgpack
 
 from decentral.codec import Codec
-from decentral.errors import PreflightError, RunFailed
-from decentral.files import unwritable
+from decentral.errors import PreflightError
 from decentral.launch import protocol
+from decentral.launch.agent.collector import ROUND_BYTES, Collector, land
 from decentral.launch.agent.connection import LauncherConnection, guard
 from decentral.launch.agent.diagnosis import ExitDiagnosis
 from decentral.launch.agent.trainers import Trainers
@@ -39,9 +38,8 @@ from decentral.launch.experiment.sending import unpacked
 from decentral.launch.hosts.probe import NoAddress, absolute, cpu_quota, facts, listening, usable_cores
 from decentral.launch.hosts.user_modules import SEARCH_VARIABLE, add_folders, import_here
 from decentral.launch.protocol import Loaded, Piece, Refused
-from decentral.launch.run_folder.checkpoints import folder_of, numbers
 from decentral.launch.run_folder.files import copied
-from decentral.launch.run_folder.folder import CHECKPOINTS, FolderLock, JobFolder, PrivateFolder, book_of
+from decentral.launch.run_folder.folder import FolderLock, JobFolder, PrivateFolder, book_of
 from decentral.launch.worker.failure import refusal, told
 from decentral.launch.worker.learning import LocalLearning, fingerprint, load_learning
 from decentral.launch.worker.process import outlive_parent
@@ -83,105 +81,6 @@ def take_cores(count: int) -> dict[int, socket.socket]:
     for each in held.values():
         each.close()
     return {}
-
-
-PIECE_BYTES = 1 << 20
-ROUND_BYTES = 2 << 20
-"""Most that one round of collecting sends, so that other events are not held up."""
-
-
-def pieces(path: Path, name: str, offset: int = 0) -> Iterator[Piece]:
-    """All of the file ``path`` from ``offset`` on, for the other end to have as ``name``."""
-    with path.open("rb") as file:
-        file.seek(offset)
-        for data in iter(lambda: file.read(PIECE_BYTES), b""):
-            yield Piece(name, offset, data)
-            offset += len(data)
-
-
-class Collector:
-    """Sends what grows in a job's folder on this host to the launcher.
-
-    Args:
-        folder: a job's folder on this host. What it holds already has come from the other end.
-        send: takes the pieces.
-    """
-
-    def __init__(self, folder: Path, send: Callable[[Piece], object]) -> None:
-        self._folder = folder
-        self._send = send
-        self._sent = {path.relative_to(folder).as_posix(): path.stat().st_size for path in _files(folder)}
-
-    def collect(self) -> bool:
-        """Send what has grown, at most about ``ROUND_BYTES``; False where there was nothing.
-
-        Logs go first, then checkpoints as they were made: where a file of one has arrived, so have all of the
-        one before, and the logs as far as both go. All but the last one are removed here then.
-        """
-        job, left = JobFolder(self._folder), ROUND_BYTES
-        old = numbers(job)[:-1]
-        for path in sorted(_files(self._folder), key=self._turn):
-            name = path.relative_to(self._folder).as_posix()
-            for piece in self._grown(path, name):
-                self._send(piece)
-                self._sent[name] = piece.offset + len(piece.data)
-                left -= len(piece.data)
-                if left <= 0:
-                    return True
-        for number in old:
-            shutil.rmtree(folder_of(job, number), ignore_errors=True)
-        return left < ROUND_BYTES
-
-    def _turn(self, path: Path) -> tuple[int, str]:
-        folder, *rest = path.relative_to(self._folder).parts
-        return int(rest[0]) if folder == CHECKPOINTS else 0, str(path)
-
-    def _grown(self, path: Path, name: str) -> Iterator[Piece]:
-        try:
-            sent, size = self._sent.get(name), path.stat().st_size
-            if sent == size:
-                return
-            offset = 0 if sent is None or sent > size else sent  # else it was begun anew
-            yield from pieces(path, name, offset)
-            if not size:
-                yield Piece(name, 0, b"")
-        except FileNotFoundError:  # removed meanwhile, as old checkpoints are
-            return
-
-
-def _files(folder: Path) -> Iterator[Path]:
-    """All complete files: hidden ones are not."""
-    for parent, folders, names in os.walk(folder):
-        folders[:] = [name for name in folders if not name.startswith(".")]
-        yield from (Path(parent, name) for name in names if not name.startswith("."))
-
-
-def land(folder: Path, host: str, piece: Piece) -> None:
-    """Put a piece of a file, which a ``Collector`` on ``host`` sent, into the job's ``folder``.
-
-    Raises:
-        RunFailed: the path leads out of the folder, or what is before the piece is missing.
-        PreflightError: the file cannot be written; names it.
-    """
-    path, offset, data = piece
-    parts = PurePosixPath(path).parts
-    if not parts or path.startswith("/") or ".." in parts or "\0" in path:
-        raise RunFailed(f"the agent on host {host} sent a file {path!r}, which leads out of the run folder")
-    target = folder.joinpath(*parts)
-    try:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        with target.open("ab") as file:
-            size = file.tell()
-            if size < offset:
-                raise RunFailed(
-                    f"the agent on host {host} sent {path} from byte {offset} on and {size} are here; "
-                    f"somebody else writes to the run folder"
-                )
-            if size > offset:
-                file.truncate(offset)
-            file.write(data)
-    except OSError as error:
-        raise unwritable(target, error) from error
 
 
 LOOK_EVERY_MS = 200

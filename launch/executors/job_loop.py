@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from decentral.errors import DataError, PreflightError, ranges
 from decentral.files import write_whole
 from decentral.launch import protocol
-from decentral.launch.agent.agent import land, pieces
+from decentral.launch.agent.collector import land, pieces
 from decentral.launch.executors.connection import AgentConnection
 from decentral.launch.executors.supervisor import Order, Phase, Supervisor
 from decentral.launch.experiment.sending import packed

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral.errors import PreflightError, RunFailed
-from decentral.launch.agent import agent
-from decentral.launch.agent.agent import Collector, land
+from decentral.launch.agent import collector
+from decentral.launch.agent.collector import Collector, land
 from decentral.launch.protocol import Piece
 from decentral.launch.worker.saving import save_model
 
@@ -127,8 +127,8 @@ def test_logs_go_before_checkpoints_of_which_the_last_one_stays(pair: Pair) -> N
 
 
 def test_one_round_sends_a_bounded_amount(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agent, "PIECE_BYTES", 4)
-    monkeypatch.setattr(agent, "ROUND_BYTES", 8)
+    monkeypatch.setattr(collector, "PIECE_BYTES", 4)
+    monkeypatch.setattr(collector, "ROUND_BYTES", 8)
     (pair.here / "a").write_bytes(bytes(range(20)))
     pair.collector.collect()
     assert [size for _, _, size in pair.pieces] == [4, 4]
