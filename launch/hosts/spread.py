@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, Literal, TypeAlias
 
 from decentral.errors import ConfigError, sentence
@@ -45,7 +46,9 @@ def takers(
     elif any(host.nodes is not None or host.regions is not None for host in hosts.hosts):
         why = f"{hosts.source} says which nodes run where"
     else:
-        refused = {name: _refusals(runs, hosts.only(name), facts) for name in able}
+        # The seeds of an arm need the same of a host, but for the room that their rounds take.
+        longest = {run.arm.name: run for run in sorted(runs, key=attrgetter("most_rounds"))}
+        refused = {name: _refusals(longest.values(), hosts.only(name), facts) for name in able}
         able = [name for name in able if not refused[name]]
         why = "" if able else next(iter(refused.values()))[0]
     if spread == "runs" or inline:
@@ -56,7 +59,7 @@ def takers(
     return able if not why and 2 * len(able) > asked_for > 1 and len(runs) >= asked_for else []
 
 
-def _refusals(runs: Sequence[Run], host: Hosts, facts: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def _refusals(runs: Iterable[Run], host: Hosts, facts: Mapping[str, Mapping[str, Any]]) -> list[str]:
     known = {one.name: facts[one.name] for one in host.hosts if one.name in facts}
     return [problem for run in runs for problem in check_run(run, host, known)]
 

@@ -23,6 +23,7 @@ from decentral.launch.hosts.requirements import (
     memory_bytes,
     preflight,
 )
+from decentral.launch.hosts.spread import takers
 from decentral.launch.plan.plan import check_hosts, host_tables, notes
 from decentral.launch.plan.study import load
 from decentral.launch.plan.traffic import sent_to_others
@@ -241,6 +242,16 @@ class TestFacts:
         assert self.problems(tiny, ["checkpoint.every=5"], disk_free=free)
         with_them = disk_bytes(load(tiny, ["checkpoint.every=5"]).runs[0], 4)
         assert self.problems(tiny, ["checkpoint.every=5"], disk_free=with_them) == []
+
+    def test_whole_runs_need_room_for_the_seed_with_most_rounds(self, tiny: Path) -> None:
+        changed = ["run.max_rounds=100000", "run.time_limit_s=1000", "network.name=aws10"]
+        changed += ["compute.time_per_round=match_comm", "compute.match_comm=calibrated"]
+        runs = [run for run in load(tiny, changed, range(1, 6)).runs if run.arm.name == "D-PSGD"]
+        needed = [disk_bytes(run, run.arm.nodes) for run in runs]
+        assert min(needed) < max(needed)
+        facts = {"a": {"disk_free": max(needed) - 1}, "b": {"disk_free": max(needed)}}
+        for ordered in (runs, runs[::-1]):
+            assert takers(ordered, made(Host(name="a"), Host(name="b")), facts, "runs", inline=False) == ["b"]
 
     def test_every_seed_counts(self, tmp_path: Path) -> None:
         """Regions, and with them how many nodes a host gets, are drawn anew for every seed."""
