@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import threading
 from collections import Counter
@@ -32,7 +33,7 @@ from decentral.launch.experiment.schema import Arm, Experiment, folders_of
 from decentral.launch.experiment.sweep import tuned_conditions
 from decentral.launch.hosts.hosts import Hosts
 from decentral.launch.hosts.probe import facts
-from decentral.launch.hosts.remote import spawn
+from decentral.launch.hosts.remote import ENVIRONMENT, spawn
 from decentral.launch.hosts.requirements import check_facts, preflight
 from decentral.launch.hosts.spread import Spread, takers, told
 from decentral.launch.hosts.user_modules import OwnModules, admit, differences, own_modules
@@ -425,7 +426,7 @@ def reporter(folder: Path, display: Progress | None = None) -> Iterator[Callable
     """
     command = [sys.executable, "-P", "-m", "decentral.results.report", str(folder)]
     with ExitStack() as ends:
-        begun = cache(lambda: ends.enter_context(spawn(command)))
+        begun = cache(lambda: ends.enter_context(spawn(command, env=os.environ | ENVIRONMENT)))
         if display is not None:
             display.add(_Trained(begun))
 

@@ -153,6 +153,10 @@ class JobProgress:
         return [f"{self.counted()}{ends}", *odd]
 
 
+FEW_RUNS = 4
+"""With more at work, views wait with what has changed until they show numbers."""
+
+
 class View:
     """One way to show a ``Progress``; this one shows nothing."""
 
@@ -356,7 +360,8 @@ class Progress:
         for view in self._views:
             for line in () if view.eager else lines:
                 view.say(self, line)
-        self.tick(changed=True)
+        # Of many runs one begins or ends all the time, and each makes a drawing longer.
+        self.tick(changed=len(self.at_work()) <= FEW_RUNS)
 
     def tick(self, *, changed: bool = False) -> None:
         """Time passes: told about once a second while a job runs, also where nothing happens."""

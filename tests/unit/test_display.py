@@ -370,6 +370,21 @@ def test_10_000_calls_draw_a_few_times_a_second(
     assert 0.8 * most <= drawn <= most + 1
 
 
+def test_hundreds_of_runs_at_once_are_not_drawn_for_each(clock: ManualClock) -> None:
+    class Counting(View):
+        def draw(self, progress: Progress) -> None:
+            drawn.append(len(progress.at_work()))
+
+    drawn: list[int] = []
+    display = Progress(Counting(), now=clock)
+    display.plan([("EL", seed) for seed in range(300)], 2, 10)
+    for seed in range(300):
+        display.job_started("EL", seed, 2, 10)
+    clock.now_s += Counting.every_s
+    display.tick()
+    assert drawn == [0, 1, 2, 3, 4, 300]
+
+
 @pytest.mark.parametrize(
     ("seconds", "text"),
     [(0, "0:00:00"), (59.6, "0:01:00"), (3723, "1:02:03"), (360000, "100:00:00"), (-1, "0:00:00")],
