@@ -65,8 +65,8 @@ def write_report(folder: Path, also: Format | None = None) -> Run:
     kept = {path.suffix.removeprefix(".") for path in (folder / "figures").glob("*.*")}
     kinds: list[Format] = ["svg", *(kind for kind in FORMATS if kind in kept or kind == also)]
     # Forked processes have the run without its being sent to them.
-    with ProcessPoolExecutor(core_count(), get_context("fork"), _keep, (run,)) as pool:
-        planned = plots(run)
+    planned = plots(run)
+    with ProcessPoolExecutor(core_count(), get_context("fork"), _keep, (run, planned)) as pool:
         drawn = zip(planned, pool.map(_draw, range(len(planned)), repeat(kinds)), strict=True)
         page = render(run, _saved(drawn, folder / "figures"))
     write_whole(folder / "report.html", page.encode())
@@ -84,18 +84,18 @@ def _saved(
             yield plot, files["svg"]
 
 
-_kept: list[Run] = []
+_kept: list[tuple[Run, Sequence[Plot]]] = []
 """In a process that draws: what."""
 
 
-def _keep(run: Run) -> None:
-    _kept.append(run)
+def _keep(run: Run, planned: Sequence[Plot]) -> None:
+    _kept.append((run, planned))
 
 
 def _draw(number: int, kinds: Sequence[Format]) -> dict[Format, bytes]:
     """One of ``plots`` as files; none where the run has nothing to say in it."""
-    (run,) = _kept
-    figure = plots(run)[number].draw(run)
+    ((run, planned),) = _kept
+    figure = planned[number].draw(run)
     return {} if figure is None else {kind: encode(figure, kind) for kind in kinds}
 
 
