@@ -4,10 +4,13 @@ Prints a JSON line per measurement.
 
 * ``waits``: wall time of 90 runs that wait 2 s each in place of computing, as all emulated hosts share the
   processors of this machine. Each host has one at a time. Ten hosts first get the code, and are then measured
-  before and after the one host; the mean counts. ``wall_s`` is from the command to its end, ``ended_s`` to
-  the end of the last run, before the report, and ``runs_s`` from the beginning of the first run to there.
+  three times before and three times after the one host; the median counts. ``wall_s`` is from the command to
+  its end, ``ended_s`` to the end of the last run, before the report, and ``runs_s`` from the beginning of the
+  first run to there.
 * ``sweep``: CPU time of all processes, here and on hosts, of the 45 runs of tests/bench/sweep.py on one host
-  and on three, and whether all models are the same to the bit.
+  with all cores and on three with one each, and whether all models are the same to the bit. Both run at the
+  same time, as the machine's speed varies by more than they differ. Every host imports torch, so the ratio
+  depends on how long runs are: ``--rounds``. With ``--power-cut`` one of the three is lost in the middle.
 
 What others do on the machine lengthens wall times, those on ten hosts most: ``load`` says how many processes
 wanted a processor meanwhile.
@@ -22,10 +25,13 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import count
 from pathlib import Path
-from typing import Any
+from statistics import median
+from typing import Any, TypeAlias
 
 import psutil
 
@@ -35,6 +41,11 @@ from tests.lab.lab import Lab
 from tests.lab.launching import lines_of
 from tests.lab.view import ROOT
 
+Measured: TypeAlias = tuple[Path, dict[str, float]]
+
+ONE, THREE = (1,), (2, 3, 4)
+"""Hosts of the two sweeps."""
+HALF = 22
 WAIT_S = 2.0
 WAITING = f"""
 import time
@@ -66,25 +77,18 @@ algorithm = "waiting:Wait"
 """
 
 
-@contextmanager
-def measured(lab: Lab, what: str, **about: Any) -> Iterator[dict[str, Any]]:
-    """Add to what is yielded the wall time of the block and the CPU time of all that ran in it; print it."""
-    began_s, began_cpu_s = time.monotonic(), _cpu_s(lab)
-    yield about
-    about |= {"wall_s": time.monotonic() - began_s, "cpu_s": _cpu_s(lab) - began_cpu_s}
-    about["load"] = os.getloadavg()[0]
-    tell(what, **about)
+def _cpu_s(lab: Lab, hosts: Iterable[int]) -> float:
+    """CPU time of all that runs on those of ``hosts`` that are on, and of all that has ended there."""
+    total_s = 0.0
+    for process in (each for i in hosts if i in lab.hosts for each in lab.host(i).processes()):
+        with suppress(psutil.NoSuchProcess):  # it has become its parent's
+            total_s += sum(psutil.Process(process.pid).cpu_times()[:4])
+    return total_s
 
 
-def _cpu_s(lab: Lab) -> float:
-    """CPU time of all that this process has waited for, and of all on hosts; no run is left there."""
+def _quiet(lab: Lab) -> None:
     _, left = lab.quiet(10.0)
     assert not left, left
-    mine = os.times()
-    there = [
-        psutil.Process(process.pid).cpu_times() for host in lab.hosts.values() for process in host.processes()
-    ]
-    return mine.children_user + mine.children_system + sum(sum(times[:4]) for times in there)
 
 
 def tell(what: str, **about: Any) -> None:
@@ -93,10 +97,15 @@ def tell(what: str, **about: Any) -> None:
     print(json.dumps({"what": what, **rounded}), flush=True)
 
 
-def run(experiment: Path, out: Path, *words: str | Path) -> tuple[Path, dict[str, float]]:
-    """``decentral run`` to its end, report included; its folder, and ``ended_s`` and ``runs_s``."""
+def run(
+    experiment: Path, out: Path, *words: str | Path, done: Callable[[int], None] = lambda _: None
+) -> Measured:
+    """``decentral run`` to its end, report included; its folder and times, of ``cpu_s`` what it took here.
+
+    ``done`` hears how many runs are.
+    """
     command = [sys.executable, "-P", "-m", "decentral", "run", experiment, "--out", out, *words]
-    said, at_s, began_s = list[str](), list[float](), time.monotonic()
+    said, at_s, ended, began_s = list[str](), list[float](), count(1), time.monotonic()
     with subprocess.Popen(
         [*map(str, command)],
         stdin=subprocess.DEVNULL,
@@ -110,10 +119,19 @@ def run(experiment: Path, out: Path, *words: str | Path) -> tuple[Path, dict[str
             said.append(line)
             if ": started, " in line or ": done after " in line:
                 at_s.append(time.monotonic())
+            if ": done after " in line:
+                done(next(ended))
+        _, status, used = os.wait4(process.pid, 0)
+        process.returncode = os.waitstatus_to_exitcode(status)
     if process.returncode:
         sys.exit(f"exit code {process.returncode}\n{''.join(said)[-4000:]}")
     (folder,) = out.iterdir()
-    return folder, {"ended_s": at_s[-1] - began_s, "runs_s": at_s[-1] - at_s[0]}
+    times = {
+        "wall_s": time.monotonic() - began_s,
+        "ended_s": at_s[-1] - began_s,
+        "runs_s": at_s[-1] - at_s[0],
+    }
+    return folder, times | {"cpu_s": used.ru_utime + used.ru_stime}
 
 
 def waits(lab: Lab, folder: Path, runs: int) -> None:
@@ -121,17 +139,21 @@ def waits(lab: Lab, folder: Path, runs: int) -> None:
     (folder / "waiting.py").write_text(WAITING, encoding="utf-8")
     file = folder / "waits.toml"
     file.write_text(WAITS.format(seeds=[*range(1, runs + 1)]), encoding="utf-8")
-    found: dict[str, dict[str, Any]] = {}
-    for use, count in {"first": 10, "before": 10, "one": 1, "after": 10}.items():
-        hosts = write_hosts(lab, folder / "hosts.toml", hosts=range(1, count + 1), cores=1)
-        with measured(lab, "waits", runs=runs, hosts=count, first_use=use == "first") as about:
-            about.update(run(file, folder / use, "--hosts", hosts, "--executor", "inline")[1])
-        found[use] = about
+    found = []
+    for turn, many in enumerate((10, 10, 10, 10, 1, 10, 10, 10)):
+        used = range(1, many + 1)
+        hosts, before_s = write_hosts(lab, folder / "hosts.toml", hosts=used, cores=1), _cpu_s(lab, used)
+        _, times = run(file, folder / f"waits-{turn}", "--hosts", hosts, "--executor", "inline")
+        _quiet(lab)
+        times["cpu_s"] += _cpu_s(lab, used) - before_s
+        tell("waits", runs=runs, hosts=many, first_use=not turn, **times, load=os.getloadavg()[0])
+        found.append(times)
+    one, first = found.pop(4), found.pop(0)
     ratios = {
-        name: 2 * found["one"][f"{name}_s"] / (found["before"][f"{name}_s"] + found["after"][f"{name}_s"])
+        name: one[f"{name}_s"] / median(ten[f"{name}_s"] for ten in found)
         for name in ("wall", "ended", "runs")
     }
-    tell("waits", **ratios, first_use=found["one"]["wall_s"] / found["first"]["wall_s"])
+    tell("waits", **ratios, first_use=one["wall_s"] / first["wall_s"])
 
 
 def models(run: Path) -> dict[str, list[str]]:
@@ -145,29 +167,38 @@ def models(run: Path) -> dict[str, list[str]]:
     }
 
 
-def sweep(lab: Lab, folder: Path, executor: str) -> None:
+def sweep(lab: Lab, folder: Path, executor: str, rounds: int, *, power_cut: bool) -> None:
     """See the module."""
-    file = folder / "grid.toml"
+    one = write_hosts(lab, folder / "one.toml", hosts=ONE)
+    three = write_hosts(lab, folder / "three.toml", hosts=THREE, cores=1)
+    file, lost_s = folder / "grid.toml", list[float]()
     file.write_text(GRID, encoding="utf-8")
-    cpu_s, found = [], []
-    for count in (0, 1, 3):  # the first brings the code
-        hosts = write_hosts(lab, folder / "hosts.toml", hosts=range(1, (count or 3) + 1), cores=1)
-        if not count:
-            run(_short(folder), folder / "code", "--hosts", hosts, "--executor", "inline", "--no-report")
-            continue
-        with measured(lab, "sweep", hosts=count, executor=executor) as about:
-            done, _ = run(file, folder / f"{executor}-{count}", "--hosts", hosts, "--executor", executor)
-        cpu_s.append(about["cpu_s"])
-        found.append(models(done))
-    tell("sweep", executor=executor, runs=len(found[0]), ratio=cpu_s[1] / cpu_s[0], same=found[0] == found[1])
 
+    def on(hosts: Path, out: str, *words: str, done: Callable[[int], None] = lambda _: None) -> Measured:
+        return run(
+            file, folder / out / hosts.stem, "--hosts", hosts, "--executor", executor, *words, done=done
+        )
 
-def _short(folder: Path) -> Path:
-    file = folder / "short.toml"
-    file.write_text(
-        GRID.replace("max_rounds = 60", "max_rounds = 1").replace("[1, 2, 3]", "[1]"), encoding="utf-8"
-    )
-    return file
+    def cut(done: int) -> None:
+        if power_cut and done == HALF:
+            lost_s.append(_cpu_s(lab, THREE[-1:]))
+            lab.power_cut(THREE[-1])
+
+    for hosts in (one, three):  # brings the code, which hosts compile
+        on(hosts, f"code-{rounds}", "--seeds=1", "--set=run.max_rounds=1", "--no-report")
+    _quiet(lab)
+    before_s, length = [_cpu_s(lab, ONE), _cpu_s(lab, THREE)], f"--set=run.max_rounds={rounds}"
+    with ThreadPoolExecutor(1) as beside:
+        alone = beside.submit(on, one, f"sweep-{rounds}", length)
+        spread = on(three, f"sweep-{rounds}", length, done=cut)
+    _quiet(lab)
+    one_s = alone.result()[1]["cpu_s"] + _cpu_s(lab, ONE) - before_s[0]
+    three_s = spread[1]["cpu_s"] + _cpu_s(lab, THREE) + sum(lost_s) - before_s[1]
+    found = models(spread[0])
+    about = {"executor": executor, "runs": len(found), "rounds": rounds, "power_cut": power_cut}
+    same = found == models(alone.result()[0])
+    tell("sweep", **about, one_s=one_s, three_s=three_s, ratio=three_s / one_s, same=same)
+    lab.restore()
 
 
 def main() -> None:
@@ -176,12 +207,14 @@ def main() -> None:
     parser.add_argument("what", nargs="*", default=["waits", "sweep"], help="waits, sweep")
     parser.add_argument("--runs", type=int, default=90, help="that wait")
     parser.add_argument("--executor", default="inline", help="of the sweep")
+    parser.add_argument("--rounds", type=int, nargs="+", default=[60, 400], help="of its runs")
+    parser.add_argument("--power-cut", action="store_true", help="of one of its three hosts")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, Lab(10 if "waits" in options.what else 3) as lab:
+    with tempfile.TemporaryDirectory() as folder, Lab(10 if "waits" in options.what else 4) as lab:
         if "waits" in options.what:
             waits(lab, Path(folder), options.runs)
-        if "sweep" in options.what:
-            sweep(lab, Path(folder), options.executor)
+        for rounds in options.rounds if "sweep" in options.what else ():
+            sweep(lab, Path(folder), options.executor, rounds, power_cut=options.power_cut)
 
 
 if __name__ == "__main__":
