@@ -19,7 +19,8 @@ class AgentLine:
     """A worker's line to its agent, whose end is this process's end; a ``decentral.node.log.Listener``.
 
     ``tell`` blocks while the agent is busy; ``fileno`` can be read when an order is here. One of many workers
-    gives back the memory that evaluations took; who is ``alone``, with all nodes, needs it again.
+    gives back the memory that evaluations took. Who is ``alone``, with all nodes, needs it again, and waits
+    for nobody at the start or the end.
     """
 
     alone = False
@@ -55,10 +56,11 @@ class AgentLine:
     def meet(self, endpoint: Endpoint | None) -> None:
         """Tell where this worker can be reached; blocks until all are there."""
         self.tell(protocol.Ready(self._worker, endpoint))
-        self.read(wait=True)  # nothing else is ordered before all are there
+        if not self.alone:
+            self.read(wait=True)  # nothing else is ordered before all are there
 
     def part(self, heed: Callable[[ToWorker | None], None] = lambda _: None) -> None:
         """This worker has done its work; blocks until all have, and has ``heed`` hear of other orders."""
         self.tell(protocol.Done(self._worker))
-        while not isinstance(order := self.read(wait=True), protocol.Release):
+        while not self.alone and not isinstance(order := self.read(wait=True), protocol.Release):
             heed(order)
