@@ -16,7 +16,6 @@ from math import ceil, nan, prod
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
-import psutil
 from annotated_types import Ge
 from numpy.typing import NDArray
 
@@ -63,6 +62,8 @@ class Quadratic:
 
     def check(self) -> None:
         """Refuse a matrix that does not fit in memory. Nothing else is needed: the data is drawn."""
+        import psutil  # not on hosts, which check nothing
+
         needed, free = DRAWN_MATRICES * 8 * self.d**2, psutil.virtual_memory().available
         if needed > free:
             told = f"its matrix takes {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free"

@@ -13,8 +13,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
-
 from decentral.launch.hosts.probe import Level, levels, number
 from decentral.launch.worker.failure import size
 
@@ -97,12 +95,7 @@ STOPPED_AFTER_S = 2.0
 BLOCKED_AFTER_S = 10.0
 """A disk may take seconds to write back; one that takes longer is worth one."""
 
-_STATES = {
-    b"S": psutil.STATUS_SLEEPING,
-    b"D": psutil.STATUS_DISK_SLEEP,
-    b"T": psutil.STATUS_STOPPED,
-    b"t": psutil.STATUS_TRACING_STOP,
-}
+_STATES = {b"S": "sleeping", b"D": "disk-sleep", b"T": "stopped", b"t": "tracing-stop"}
 """States that keep a process from going on, by letters in /proc."""
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _BLOCKING = ("pipe_", "wait_for_partner", "fuse_", "request_wait_answer", "nfs", "rpc_", "locks_", "flock")
@@ -112,7 +105,7 @@ socket functions, and for real time in timers."""
 
 
 class Look(NamedTuple):
-    """One look at a process: its status (psutil's word), CPU time, the kernel function it sleeps in."""
+    """One look at a process: its state, CPU time, the kernel function it sleeps in."""
 
     state: str
     cpu_s: float
@@ -135,7 +128,7 @@ def look_at(pid: int) -> Look | None:
         return None
     state, cpu_s = _STATES.get(letter, ""), sum(map(int, numbers[10:12])) / _TICKS_PER_S
     asleep_in = ""
-    if state == psutil.STATUS_SLEEPING:
+    if state == "sleeping":
         # Hardened kernels hide it: only who is stopped or waits for a disk is seen.
         with suppress(OSError), open(f"/proc/{pid}/wchan", encoding="ascii") as file:
             asleep_in = file.read()
@@ -181,17 +174,17 @@ class Stalls:
 
 
 def _stopped(look: Look) -> bool:
-    return look.state in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+    return look.state in ("stopped", "tracing-stop")
 
 
 def _what(look: Look) -> str | None:
     match look.state:
-        case psutil.STATUS_STOPPED:
+        case "stopped":
             return "is stopped (SIGSTOP)"
-        case psutil.STATUS_TRACING_STOP:
+        case "tracing-stop":
             return "is stopped (by a debugger)"
-        case psutil.STATUS_DISK_SLEEP:
+        case "disk-sleep":
             return "is blocked (waits for a disk or a file system)"
-        case psutil.STATUS_SLEEPING if any(name in look.asleep_in for name in _BLOCKING):
+        case "sleeping" if any(name in look.asleep_in for name in _BLOCKING):
             return f"is blocked (sleeps in the kernel's {look.asleep_in})"
     return None

@@ -20,7 +20,8 @@ from decentral.launch.hosts.placement import Placement
 from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.checkpoints import LIST, CheckpointSchedule, folder_of, keep_last
 from decentral.launch.run_folder.files import contents
-from decentral.launch.run_folder.manifest import Job, Loss, Outcome
+from decentral.launch.run_folder.loss import Loss
+from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.worker.learning import Fingerprint, compare
 from decentral.messages import RUN_ID_BYTES
 from decentral.simulation.realtime import TRUSTWORTHY, judge
@@ -265,7 +266,7 @@ class JobLoop:
             for name, line in self._lines.items():
                 if not line.ended:
                     self._display.host(name, _STATES[type(order)])
-                if isinstance(order, protocol.Go):
+                if isinstance(order, protocol.Go) and self._reached:
                     line.write(protocol.Book(self._reached), self._number)
                 line.write(order, self._number)
 

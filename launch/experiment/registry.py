@@ -33,9 +33,6 @@ from decentral.errors import ConfigError, choose, dotted, sentence
 from decentral.files import NamesFile
 from decentral.launch.experiment.document import explain
 from decentral.launch.experiment.schema import PATHS, Kind, Part
-from decentral.simulation.mobility import MOBILITIES
-from decentral.simulation.presets import NETWORKS
-from decentral.tasks.partition import PARTITIONERS
 
 INJECTED: Mapping[Kind, Mapping[str, str]] = {
     "algorithm": {
@@ -57,11 +54,12 @@ _PACKAGES: Mapping[Kind, tuple[ModuleType, str]] = {
     "topology": (topologies, "TOPOLOGY"),
     "task": (decentral.tasks, "TASKS"),
 }
-_LISTED: Mapping[Kind, Mapping[str, type]] = {
-    "partition": PARTITIONERS,
-    "network": NETWORKS,
-    "mobility": MOBILITIES,
+_LISTED: Mapping[Kind, str] = {
+    "partition": "decentral.tasks.partition:PARTITIONERS",
+    "network": "decentral.simulation.presets:NETWORKS",
+    "mobility": "decentral.simulation.mobility:MOBILITIES",
 }
+"""By name: processes are sent finished worlds, and need not import what these were made of."""
 _METHODS: Mapping[Kind, tuple[str, ...]] = {
     "algorithm": ("run", "synchronous"),
     "topology": ("targets", "sources", "symmetric"),
@@ -79,7 +77,7 @@ IMPORT_FAILURES = (Exception, SystemExit)
 def shipped(kind: Kind) -> Mapping[str, type]:
     """Every shipped part of ``kind`` by name."""
     if kind in _LISTED:
-        return dict(sorted(_LISTED[kind].items()))
+        return dict(sorted(pkgutil.resolve_name(_LISTED[kind]).items()))
     package, attribute = _PACKAGES[kind]
     found: dict[str, type] = {}
     for info in pkgutil.iter_modules(package.__path__):

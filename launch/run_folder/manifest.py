@@ -21,6 +21,7 @@ from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.hosts.probe import python_and_packages
 from decentral.launch.run_folder.checkpoints import Checkpoint
 from decentral.launch.run_folder.folder import JobFolder, RunFolder
+from decentral.launch.run_folder.loss import Loss
 
 
 @dataclass(frozen=True)
@@ -268,26 +269,3 @@ def _git_state() -> dict[str, Any] | None:
 
 
 JobState: TypeAlias = Literal["running", "done", "failed", "interrupted"]
-
-
-FEWEST_NODES = 2
-"""With fewer a run cannot go on."""
-
-
-@dataclass(frozen=True)
-class Loss:
-    """A node that the others went on without: when in rounds of its own and on the run's clock, and why.
-
-    ``time_s`` is None where nobody counted time any more; in real time no evaluation is left out of it.
-    """
-
-    node: int
-    host: str
-    cause: str
-    round: int
-    time_s: float | None = None
-
-    @property
-    def sentence(self) -> str:
-        """Who, where, and what became of it."""
-        return f"node {self.node} on host {self.host} {self.cause}"

@@ -19,7 +19,7 @@ from decentral.files import FileRecorder, Recorder
 from decentral.launch.protocol import Answer, Request, Train
 from decentral.launch.run_folder.checkpoints import Checkpoint, CheckpointSchedule, keep_last
 from decentral.launch.run_folder.folder import JobFolder
-from decentral.launch.run_folder.manifest import FEWEST_NODES, Loss
+from decentral.launch.run_folder.loss import FEWEST_NODES, Loss
 from decentral.launch.worker.failure import failure
 from decentral.launch.worker.interruption import Interruption
 from decentral.launch.worker.learning import LocalLearning, devices, move

@@ -25,3 +25,13 @@ def test_a_usual_run_imports_nothing_that_is_rare(tmp_path: Path) -> None:
     command = [sys.executable, "-c", RUN, str(tmp_path), *RARE]
     said = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     assert said.splitlines()[-1] == "[]"
+
+
+def test_an_agent_imports_nothing_that_runs_are_made_of_or_shown_with() -> None:
+    unneeded = [f"decentral.simulation.{name}" for name in ("presets", "mobility", "kollaps")]
+    unneeded += ["decentral.launch.plan", "decentral.launch.run_folder.manifest", "psutil", "rich", "torch"]
+    program = "import sys, decentral.launch.agent.agent; print(sys.modules.keys() & sys.argv or None)"
+    said = subprocess.run(
+        [sys.executable, "-c", program, *unneeded], capture_output=True, text=True, check=True
+    )
+    assert said.stdout == "None\n"
