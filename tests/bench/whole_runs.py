@@ -197,7 +197,8 @@ def sweep(lab: Lab, folder: Path, executor: str, rounds: int, *, power_cut: bool
     found = models(spread[0])
     about = {"executor": executor, "runs": len(found), "rounds": rounds, "power_cut": power_cut}
     same = found == models(alone.result()[0])
-    tell("sweep", **about, one_s=one_s, three_s=three_s, ratio=three_s / one_s, same=same)
+    walls = {"one_wall_s": alone.result()[1]["wall_s"], "three_wall_s": spread[1]["wall_s"]}
+    tell("sweep", **about, **walls, one_s=one_s, three_s=three_s, ratio=three_s / one_s, same=same)
     lab.restore()
 
 
