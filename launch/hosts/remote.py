@@ -88,7 +88,7 @@ ENVIRONMENT = {
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # else products on a GPU differ from run to run
     "PYDANTIC_DISABLE_PLUGINS": "1",  # else it reads a file of every package that is installed
 }
-"""What an agent must find in its environment when it starts."""
+"""What agents, and the process that writes the report, find in their environment when they start."""
 
 
 def agent_words(code: str | Path) -> list[str]:

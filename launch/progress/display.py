@@ -153,8 +153,7 @@ class JobProgress:
         return [f"{self.counted()}{ends}", *odd]
 
 
-FEW_RUNS = 4
-"""With more at work, views wait with what has changed until they show numbers."""
+MOST_RUNS_DRAWN_AT_EVERY_EVENT = 4
 
 
 class View:
@@ -361,7 +360,7 @@ class Progress:
             for line in () if view.eager else lines:
                 view.say(self, line)
         # Of many runs one begins or ends all the time, and each makes a drawing longer.
-        self.tick(changed=len(self.at_work()) <= FEW_RUNS)
+        self.tick(changed=len(self.at_work()) <= MOST_RUNS_DRAWN_AT_EVERY_EVENT)
 
     def tick(self, *, changed: bool = False) -> None:
         """Time passes: told about once a second while a job runs, also where nothing happens."""
