@@ -31,7 +31,7 @@ class Jobs:
     Args:
         jobs: in the order in which they begin.
         manifest: is told how each has ended.
-        executor: runs them; is closed at the end.
+        executor: runs them; is dismissed at the end.
         display: hears of the progress.
         cores: of all hosts.
     """
@@ -65,7 +65,7 @@ class Jobs:
                 self._end(*ended, again=not interruption.count)
             self._write(now=True)
         finally:
-            self._executor.close()
+            self._executor.dismiss()
             display.close()
         outcome = Outcome("done")
         if failed := [(job, ended) for job, ended in self._ended if ended.state == "failed"]:

@@ -94,8 +94,9 @@ class Lab:
     ) -> list[Place]:
         starter = RemoteStarter(Ssh(), Software(own, self.checkout, send))
         self.told.clear()
-        starter.prepare([*hosts, *(Host(name=name, local=True) for name in here)], self.told.append)
-        return [starter.places[host.name] for host in hosts]
+        every = [*hosts, *(Host(name=name, local=True) for name in here)]
+        with starter.prepared(every, self.told.append, lambda: None) as places:
+            return [places[host.name] for host in hosts]
 
     def kept(self, name: str) -> list[str]:
         """What is in its folder beside the lock."""

@@ -9,7 +9,9 @@ from typing import TypeVar
 T = TypeVar("T")
 
 AGENT = "/launch/agent/__main__.py"
-"""Ends a word of the command of every agent."""
+"""Ends a word of the command of an agent on this machine."""
+REMOTE_AGENT = "'decentral agent'"
+"""Is in the command of one on another host."""
 
 
 def wait_for(what: str, condition: Callable[[], T | None], timeout_s: float) -> T:

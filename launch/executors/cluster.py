@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -73,6 +74,8 @@ class ClusterExecutor(Executor):
         self._tell = tell
         self.own = own
         self._ahead: Future[dict[str, AgentConnection]] | None = None
+        self._decided = threading.Event()
+        """Whether hosts are to be used or not."""
         self._starting = ThreadPoolExecutor(1)
         """What it starts ends with its thread, which therefore lasts until ``close``."""
         self._lines: dict[str, AgentConnection] = {}
@@ -85,18 +88,14 @@ class ClusterExecutor(Executor):
     def start_ahead(self) -> None:
         """Let agents start while the caller goes on, unless something must be brought to a host first.
 
-        They do nothing before ``start``, which also raises what went wrong here. Only once, before that.
+        Nothing is brought or run before ``start``, which also raises what went wrong here. Only once.
         """
-
-        def connect() -> dict[str, AgentConnection]:
-            return self._connect() if self._starter.prepared(self._hosts.hosts) else {}
-
-        self._ahead = self._starting.submit(connect)
+        self._ahead = self._starting.submit(self._connect)
 
     def _connect(self) -> dict[str, AgentConnection]:
-        lines = {}
-        with ExitStack() as unless_all:
-            for host in self._hosts.hosts:
+        lines, hosts = {}, self._hosts.hosts
+        with self._starter.prepared(hosts, self._tell, self._decided.wait), ExitStack() as unless_all:
+            for host in hosts:
                 lines[host.name] = AgentConnection(host, self._starter)
                 unless_all.callback(lines[host.name].close, time.monotonic())
             unless_all.pop_all()
@@ -114,15 +113,13 @@ class ClusterExecutor(Executor):
         try:
             with nullcontext() if interruption is None else interruption.calling(self._starter.cancel):
                 ahead, self._ahead = self._ahead, None
-                self._lines = {} if ahead is None else ahead.result()
-                if not self._lines:
-                    self._starter.prepare(self._hosts.hosts, self._tell)
+                self._decided.set()
+                self._lines = self._connect() if ahead is None else ahead.result()
         except PreflightError:
             if interruption is None or not interruption.count:
                 raise
         if interruption is not None and interruption.count:
             raise Interrupted("interrupted by the user")
-        self._lines = self._lines or self._connect()
         for host in self._hosts.hosts:
             line = self._lines[host.name]
             modules = () if host.local else self.own.imports
@@ -319,17 +316,22 @@ class ClusterExecutor(Executor):
                     return ended_by(error)
         return outcome
 
+    def dismiss(self) -> None:
+        """Let all agents end, with all that they forked."""
+        self._heartbeat.close()
+        for line in self._lines.values():
+            line.hang_up()
+
     def close(self) -> None:
         """End all agents and all that they forked; wait for them."""
-        self._heartbeat.close()
+        self.dismiss()
         lines, self._lines, self._problems = self._lines, {}, []
         by_s = time.monotonic() + END_S  # one deadline for all
         if self._ahead is not None:  # its agents have nothing to tidy up
             ahead, self._ahead, by_s = self._ahead, None, 0.0
             self._starter.cancel()
+            self._decided.set()
             lines = {} if ahead.exception() else ahead.result()
-        for line in lines.values():
-            line.hang_up()
         for line in lines.values():
             line.close(by_s)
         self._starting.shutdown()

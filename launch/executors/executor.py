@@ -77,5 +77,9 @@ class Executor:
         self.begin(job, display, interruption)
         return self.ended(display, interruption)[1]
 
+    def dismiss(self) -> None:
+        """No further job comes: what this executor started ends, for which only ``close`` waits."""
+        self.close()
+
     def close(self) -> None:
         """End whatever this executor started."""

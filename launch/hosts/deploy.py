@@ -13,8 +13,8 @@ import sysconfig
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any, BinaryIO, TypeAlias, TypeVar
@@ -67,11 +67,6 @@ class Place:
     def made(self) -> list[str]:
         """Folders that were made for agents, in which Python looks for modules."""
         return [*([self.code] if self.copied else ()), *([self.packages] if self.packages else ())]
-
-    @property
-    def agent(self) -> list[str]:
-        """The command of an agent there."""
-        return remote.agent_command(self.python, self.code, self.environment)
 
     @property
     def environment(self) -> dict[str, str]:
@@ -180,83 +175,98 @@ class RemoteStarter(remote.LocalStarter):
     def __init__(self, kind: Kind, software: Software) -> None:
         super().__init__(software.own.folders)
         self._kind, self._software = kind, software
-        self.places: dict[str, Place] = {}  # by host, from ``prepare`` on
         self._running: set[subprocess.Popen[bytes]] = set()
         self._cancelled = False
-        self._begun: dict[str, remote.ProbeConnection] = {}
-        """Probes that have become agents, by host."""
+        self._ready: dict[str, remote.ProbeConnection] = {}
+        """Probes that are about to be agents, by host."""
 
     def start(self, host: Host, log: BinaryIO) -> subprocess.Popen[bytes]:
-        """As of ``LocalStarter``, after ``prepare``; from a thread that lives as long as the child may."""
-        if host.local:
-            return super().start(host, log)
-        if host.name in self._begun:
-            return self._begun.pop(host.name).hand_over(log)
-        return remote.spawn(self._kind.reach(host, self.places[host.name].agent), stderr=log)
+        """As of ``LocalStarter``."""
+        return super().start(host, log) if host.local else self._ready.pop(host.name).hand_over(log)
 
     def cancel(self) -> None:
-        """As of ``LocalStarter``, within 2 s, also before ``prepare`` has begun."""
+        """As of ``LocalStarter``, within 2 s, also before ``prepared`` has begun."""
         self._cancelled = True
         remote.end(*list(self._running))
 
-    def prepare(self, hosts: Sequence[Host], tell: Callable[[str], None]) -> None:
-        """Bring code, packages and, if asked, data to all hosts at once, each only what it lacks."""
-        self._prepare(hosts, tell, brings=True)
+    @contextmanager
+    def prepared(
+        self, hosts: Sequence[Host], tell: Callable[[str], None], wanted: Callable[[], object]
+    ) -> Iterator[dict[str, Place]]:
+        """Bring code, packages and, if asked, data to all hosts at once, each only what it lacks.
 
-    def prepared(self, hosts: Sequence[Host]) -> bool:
-        """As of ``LocalStarter``."""
-        return self._prepare(hosts, lambda _: None, brings=False)
-
-    def _prepare(self, hosts: Sequence[Host], tell: Callable[[str], None], *, brings: bool) -> bool:
+        Yields where they are, by host.
+        """
         others = [host for host in hosts if not host.local]
-        if not others:
-            return True
-        software = self._software
-        with ThreadPoolExecutor(AT_ONCE) as pool, remote.probes(self._kind, others, patient=brings) as lines:
+
+        def become(host: Host) -> None:
+            line, place = self._ready[host.name], plans[host.name].place
+            line.ask("use", folder=place.folder, used=place.made, fill=False)
+            environment = remote.ENVIRONMENT | place.environment
+            line.ask("become", program=f"{place.code}/{remote.AGENT}", environment=environment)
+
+        with ExitStack() as logins:
+            self._ready = logins.enter_context(self._probes(others, patient=False))
+            plans = self._plans(hosts)
+            if lacking := [plan for plan in plans.values() if plan.copies or plan.pip]:
+                logins.close()  # they would not wait for answers that queue behind what is copied
+                wanted()
+                if self._cancelled:
+                    raise PreflightError("nothing is to be brought to hosts any more")
+                self._bring_all(lacking, tell)
+                self._ready = logins.enter_context(
+                    self._probes([*map(_again, plans.values())], patient=False)
+                )
+            _each(become, others)
+            yield {name: plan.place for name, plan in plans.items()}
+
+    @contextmanager
+    def _probes(self, hosts: Sequence[Host], *, patient: bool) -> Iterator[dict[str, remote.ProbeConnection]]:
+        with remote.probes(self._kind, hosts, patient=patient) as lines:
             for line in lines.values():
                 self._note(line.process)
-            questions = {host.name: software.question(self._kind, host) for host in others}
+            yield lines
 
-            def look(host: Host) -> Plan:
-                answer = lines[host.name].ask("look", **questions[host.name])
-                return plan_host(self._kind, host, answer, software)
+    def _plans(self, hosts: Sequence[Host]) -> dict[str, Plan]:
+        """What is to be done on all of ``hosts`` but the ``local`` ones, by name.
+
+        Raises:
+            PreflightError: it cannot be; which is told before anything is brought, as that takes minutes.
+        """
+        software, others = self._software, [host for host in hosts if not host.local]
+        questions = {host.name: software.question(self._kind, host) for host in others}
+
+        def look(host: Host) -> Plan:
+            answer = self._ready[host.name].ask("look", **questions[host.name])
+            return plan_host(self._kind, host, answer, software)
+
+        plans = _each(look, others)
+        versions: dict[str, Mapping[str, str]]
+        versions = {host.name: software.versions for host in hosts if host.local and others}
+        versions |= {name: plan.versions for name, plan in plans.items()}
+        problems = [f"host {name}: {text}" for name, plan in plans.items() for text in plan.problems]
+        if problems := problems or differing(versions):
+            raise PreflightError("\n".join(problems))
+        return plans
+
+    def _bring_all(self, plans: Sequence[Plan], tell: Callable[[str], None]) -> None:
+        of, hosts = {plan.host.name: plan for plan in plans}, [*map(_again, plans)]
+        for told in _announced(plans, self._software):
+            tell(told)
+        with self._probes(hosts, patient=True) as lines:
 
             def bring(host: Host) -> list[str]:
                 with closing(lines[host.name]) as line:  # which holds a lock that others may wait for
-                    return self._bring(plans[host.name], line)
+                    return self._bring(of[host.name], line)
 
-            def begin(host: Host) -> None:
-                self._bring(plans[host.name], lines[host.name])
-                lines[host.name].become(plans[host.name].place.agent)
-
-            plans = _each(pool, look, others)
-            versions: dict[str, Mapping[str, str]]
-            versions = {host.name: software.versions for host in hosts if host.local}
-            versions |= {name: plan.versions for name, plan in plans.items()}
-            problems = [f"host {name}: {text}" for name, plan in plans.items() for text in plan.problems]
-            if problems := problems or differing(versions):  # before anything is brought, which takes minutes
-                raise PreflightError("\n".join(problems))
-            if brings:
-                for told in _announced(list(plans.values()), software):
-                    tell(told)
-                for told in chain.from_iterable(_each(pool, bring, others).values()):
-                    tell(told)
-            elif any(plan.copies or plan.pip for plan in plans.values()):
-                return False
-            else:
-                _each(pool, begin, others)
-                self._begun = {host.name: lines.pop(host.name) for host in others}
-        self.places = {name: plan.place for name, plan in plans.items()}
-        return True
+            for told in chain.from_iterable(_each(bring, hosts).values()):
+                tell(told)
 
     def _bring(self, plan: Plan, line: remote.ProbeConnection) -> list[str]:
         """Do what ``plan`` says; returns what is to be told of it."""
         host, place, software = plan.host, plan.place, self._software
-        fill = bool(plan.copies) or plan.pip
         # Other runs, and hosts that share the folder, do the same: who comes later finds it filled.
-        line.ask("use", _LOCK_S if fill else None, folder=place.folder, used=place.made, fill=fill)
-        if not fill:
-            return []
+        line.ask("use", _LOCK_S, folder=place.folder, used=place.made, fill=True)
         told, began_s = [], time.monotonic()
         sent = {what: self._copy(host, what, *copy) for what, copy in plan.copies.items()}
         if CODE in plan.copies:
@@ -303,14 +313,20 @@ class RemoteStarter(remote.LocalStarter):
             remote.end(process)
 
 
-def _each(pool: Executor, work: Callable[[Host], T], hosts: Sequence[Host]) -> dict[str, T]:
+def _again(plan: Plan) -> Host:
+    """The host of ``plan``, with the Python that it was made for."""
+    return plan.host.model_copy(update={"python": plan.place.python})
+
+
+def _each(work: Callable[[Host], T], hosts: Sequence[Host]) -> dict[str, T]:
     """Results of ``work`` by name of the host, done for all at once.
 
     Raises:
         PreflightError: a line for every host where it failed, after all have ended.
     """
     results, failures = {}, []
-    futures = {host.name: pool.submit(work, host) for host in hosts}
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        futures = {host.name: pool.submit(work, host) for host in hosts}
     for name, future in futures.items():
         try:
             results[name] = future.result()

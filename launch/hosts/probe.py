@@ -2,7 +2,7 @@
 
 ``launch/hosts/remote.py`` gives the file to a host's python3, so it needs the standard library alone. It then
 answers requests, each a line of JSON (``main``). Of these only ``use``, ``precompile`` and ``install`` change
-anything.
+anything, and after ``become`` its process is the host's agent.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import os
 import platform
 import re
 import resource
+import runpy
 import select
 import shutil
 import signal
@@ -606,27 +607,30 @@ def _answers(connection: socket.socket) -> bytes:
 
 
 def become(request: dict[str, Any]) -> dict[str, Any]:
-    """Answer, and go on as ``command`` once there is more to read: the launcher has the answer then."""
-    _answer({})
-    select.select([0], [], [])
-    os.execvp(request["command"][0], request["command"])
+    """Get ready to go on as an agent, which has ``environment``; see ``main``."""
+    os.environ.update(request["environment"])
+    sys.path[:0] = filter(None, os.environ["PYTHONPATH"].split(":"))
+    sys.dont_write_bytecode = True
+    return {}
 
 
-def _answer(answer: Mapping[str, Any]) -> None:
-    print(f"{MARK}{json.dumps(answer)}", flush=True)
-
-
-def _end_with_the_line() -> None:
-    """End this process and what it runs once the launcher is gone."""
+def _end_with_the_line(unless: int) -> None:
+    """End this process and what it runs once the launcher is gone, ``unless`` that can be read before."""
     line = select.poll()
     line.register(0, select.POLLRDHUP)
-    line.poll()
-    os.killpg(0, signal.SIGKILL)
+    line.register(unless, select.POLLIN)
+    if 0 in dict(line.poll()):
+        os.killpg(0, signal.SIGKILL)
 
 
 def main() -> None:
-    """Answer requests, in a process group of its own, until there are no more."""
-    threading.Thread(target=_end_with_the_line, daemon=True).start()
+    """Answer requests, in a process group of its own, until there are no more.
+
+    After ``become`` it runs the ``program`` of an agent, which saves a login and the start of a Python.
+    """
+    heard, enough = os.pipe()
+    watch = threading.Thread(target=_end_with_the_line, args=[heard], daemon=True)
+    watch.start()
     operations = {one.__name__: one for one in (look, use, precompile, install, listen, measure, become)}
     print(flush=True)  # ends a line that a login shell left open
     for line in sys.stdin.buffer:
@@ -635,7 +639,12 @@ def main() -> None:
             answer = operations[request["do"]](request)
         except OSError as error:
             answer = {"failed": request["do"], "said": f"{error.filename}: {error.strerror}"}
-        _answer(answer)
+        print(f"{MARK}{json.dumps(answer)}", flush=True)
+        if "program" in request and os.read(0, 1):  # the launcher has read the answer, and no further
+            os.close(enough)
+            watch.join()  # a process that forks must have no other thread
+            os.close(heard)
+            runpy.run_path(request["program"], run_name="__main__")
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import IO, Any, BinaryIO
 
@@ -89,18 +89,8 @@ ENVIRONMENT = {
     "PYDANTIC_DISABLE_PLUGINS": "1",  # else it reads a file of every package that is installed
 }
 """What agents, and the process that writes the report, find in their environment when they start."""
-
-
-def agent_words(code: str | Path) -> list[str]:
-    """Arguments of the Python that is an agent; ``code`` is the folder that ``decentral`` lies in."""
-    return ["-P", f"{code}/decentral/launch/agent/__main__.py"]
-
-
-def agent_command(python: str, code: str, environment: Mapping[str, str]) -> list[str]:
-    """The command of an agent on another host, where ``decentral`` lies in the folder ``code``."""
-    settings = [f"{name}={value}" for name, value in {**ENVIRONMENT, **environment}.items()]
-    # Through sh, as env would take a path with an equals sign for one more setting.
-    return ["env", *settings, "sh", "-c", 'exec "$0" "$@"', python, *agent_words(code)]
+AGENT = "decentral/launch/agent/__main__.py"
+"""The program of an agent, below the folder that ``decentral`` lies in."""
 
 
 class LocalStarter:
@@ -112,22 +102,21 @@ class LocalStarter:
     def __init__(self, folders: Sequence[str] = ()) -> None:
         self._folders = folders
 
-    def prepare(self, hosts: Sequence[Host], tell: Callable[[str], None]) -> None:
-        """Bring what agents need to every host that lacks it; ``tell`` hears a line on what takes time.
+    def prepared(
+        self, hosts: Sequence[Host], tell: Callable[[str], None], wanted: Callable[[], object]
+    ) -> AbstractContextManager[object]:
+        """Inside the block every host has what agents need, and ``start`` may be called once for each.
+
+        ``wanted`` is called before anything is brought to a host, and may wait. ``tell`` hears a line on what
+        takes time. The calling thread must live as long as the agents may.
 
         Raises:
             PreflightError: names every host where it cannot be done, and why.
         """
-
-    def prepared(self, hosts: Sequence[Host]) -> bool:
-        """Whether no host lacks anything; else ``prepare`` must bring it. Raises what that does.
-
-        If none does, ``start`` must follow for all; this thread must live as long as their agents may.
-        """
-        return True
+        return nullcontext()
 
     def cancel(self) -> None:
-        """Make ``prepare`` fail soon; called by a signal handler or by another thread."""
+        """Make ``prepared`` fail soon; called by a signal handler or by another thread."""
 
     def start(self, host: Host, log: BinaryIO) -> subprocess.Popen[bytes]:
         """Start the agent of ``host`` as ``spawn`` does; returns at once, also where it cannot be reached.
@@ -135,7 +124,7 @@ class LocalStarter:
         ``log`` is a real file that takes what ssh or srun, and the agent, write to standard error.
         """
         variables = os.environ | self.variables(host)
-        return spawn([sys.executable, *agent_words(PACKAGE.parent)], stderr=log, env=variables)
+        return spawn([sys.executable, "-P", str(PACKAGE.parent / AGENT)], stderr=log, env=variables)
 
     def variables(self, host: Host) -> dict[str, str]:
         """What the agent of ``host`` finds in its environment beside what is there."""
@@ -149,15 +138,15 @@ ANSWER_S = 60.0
 _LAST_BYTES, _LAST_LINES = 4096, 3
 """How much is told of what was printed where something failed."""
 _MOST_BYTES = 1 << 24
-_NEW_ENOUGH = "import sys; sys.exit(sys.version_info < (3, 11))"
-_START = "import sys; exec(compile(sys.stdin.buffer.read(int(sys.argv[1])), 'probe.py', 'exec'))"
+_START = "'decentral agent'; import sys; exec(compile(sys.stdin.buffer.read({}), 'probe.py', 'exec'))"
+"""Begins with what ``ps`` is to show."""
 # Neither line breaks nor exclamation marks nor backslashes, which some login shells see even in quotes.
 _FIND = (
-    't=$1 b=$2 n=$3; shift 3; unset PYTHONPATH; for p; do case $p in "~/"*) p=$HOME/${p#??};; '
+    'b=$1; shift; unset PYTHONPATH; for p; do case $p in "~/"*) p=$HOME/${p#??};; '
     '=*) p=${p#=}; case $(stat -c %u -- "${p%/*}" 2>/dev/null) in 0|$(id -u)) ;; *) continue;; esac;; esac; '
-    'if command -v "$p" >/dev/null 2>&1; then '
-    'if "$p" -I -S -c "$t" </dev/null >/dev/null 2>&1; then exec "$p" -P -c "$b" "$n"; fi; '
-    'f="$f; $p is $("$p" -V 2>&1 | head -n 1)"; fi; done; '
+    'if command -v "$p" >/dev/null 2>&1; then v=$("$p" -V </dev/null 2>&1); '
+    'case $v in *"Python 3.1"[1-9]*|*"Python 3."[2-9][0-9]*) exec "$p" -P -c "$b";; esac; '
+    'f="$f; $p is $(echo "$v" | head -n 1)"; fi; done; '
     'echo "no Python 3.11 or newer${f:-; tried $*}; install one, or set python for this host" >&2; exit 127'
 )
 """Runs the first of some Pythons that is new enough."""
@@ -176,7 +165,7 @@ class ProbeConnection:
     def __init__(self, kind: Kind, host: Host, *, patient: bool = True) -> None:
         self._kind, self._host = kind, host
         program = Path(probe.__file__).read_bytes()
-        start = ["sh", "-c", _FIND, "sh", _NEW_ENOUGH, _START, str(len(program)), *kind.pythons(host)]
+        start = ["sh", "-c", _FIND, "sh", _START.format(len(program)), *kind.pythons(host)]
         command = start if host.local else kind.reach(host, start, patient=patient)
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115  closed by close()
         self.process = spawn(command, stderr=self._stderr)
@@ -212,17 +201,12 @@ class ProbeConnection:
         said = last_words(self._stderr) or printable(other).strip()
         raise Unreachable(explain(self._kind, self._host, how, said))
 
-    def become(self, command: Sequence[str]) -> None:
-        """Have ``command`` run in the place of the probe, which saves a login.
-
-        Raises:
-            Unreachable: as ``ask``.
-        """
-        self.ask("become", command=command)
-        self._send(b"\n")
-
     def hand_over(self, log: BinaryIO) -> subprocess.Popen[bytes]:
-        """The process, which is the caller's from now on; ``log`` becomes the file that it prints into."""
+        """Let the probe go on as the agent that it was asked to ``become``.
+
+        Its process is the caller's from now on; ``log`` becomes the file that it prints into.
+        """
+        self._send(b"\n")
         with self._stderr:
             os.dup2(self._stderr.fileno(), log.fileno(), inheritable=False)
         return self.process

@@ -78,8 +78,9 @@ def test_an_agent_that_dies_at_its_start_is_told_of_with_its_last_words(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To every job that was to begin, also after the first."""
-    dying = ["-c", "raise AttributeError('this Python lacks something')"]
-    monkeypatch.setattr("decentral.launch.hosts.remote.agent_words", lambda *_: dying)
+    dying = tmp_path / "dying.py"
+    dying.write_text("raise AttributeError('this Python lacks something')")
+    monkeypatch.setattr("decentral.launch.hosts.remote.AGENT", str(dying))
     error, _, _ = run_work(tmp_path, "processes")
     assert "its agent exited with code 1; it printed: " in str(error)
     assert "AttributeError: this Python lacks something" in str(error)

@@ -111,8 +111,8 @@ def test_a_node_gets_code_and_packages(host: Host, lab: Lab, tmp_path: Path) -> 
     """Where it does not see those of the launcher."""
     host = host.model_copy(update={"folder": str(tmp_path / "node")})
     starter = RemoteStarter(Ray(), Software(root=lab.checkout))
-    starter.prepare([host], lambda _: None)
-    place = starter.places[host.name]
+    with starter.prepared([host], lambda _: None, lambda: None) as places:
+        place = places[host.name]
     assert {path.name.partition("-")[0] for path in Path(place.folder).iterdir()} == {".lock", "code", "env"}
     assert Path(place.code, "decentral", "launch", "run.sh").read_text() == "echo\n"
 

@@ -22,7 +22,7 @@ from tests.lab.host import Process
 from tests.lab.lab import Lab
 from tests.lab.view import ROOT
 from tests.resumed import logged
-from tests.waiting import AGENT, wait_for
+from tests.waiting import REMOTE_AGENT, wait_for
 
 T = TypeVar("T")
 Results: TypeAlias = dict[str, tuple[list[str], list[dict[str, Any]]]]
@@ -237,7 +237,7 @@ def lines_of(path: Path) -> list[dict[str, Any]]:
 
 def agent(lab: Lab, i: int) -> Process:
     """The agent on host ``i``: the process that all nodes there descend from."""
-    agents = [one for one in lab.processes(i) if _is_python(one) and AGENT in one.command]
+    agents = [one for one in lab.processes(i) if _is_python(one) and REMOTE_AGENT in one.command]
     numbers = {one.pid for one in agents}
     (first,) = [one for one in agents if psutil.Process(one.pid).ppid() not in numbers]
     return first

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -16,9 +17,10 @@ import pytest
 
 from decentral.errors import PreflightError
 from decentral.launch.executors.cluster import ClusterExecutor
-from decentral.launch.hosts.deploy import Place
-from decentral.launch.hosts.hosts import Host
+from decentral.launch.hosts.deploy import Place, RemoteStarter
+from decentral.launch.hosts.hosts import Host, Hosts, Ssh
 from decentral.launch.hosts.probe import distrust
+from decentral.launch.hosts.remote import AGENT
 from decentral.launch.hosts.software import CHECK, LAUNCHER_ONLY, Software
 from tests.folder_hosts import BARE_PYTHON, Lab, checkout, lab
 from tests.harness import arm_of, run
@@ -116,6 +118,61 @@ def test_runs_at_once_and_hosts_with_one_home_agree(lab: Lab) -> None:
     assert len(places) == 4
     assert all(imports(place, "msgpack") for place in places)
     assert len(lab.kept("h1")) == 2  # code, packages
+
+
+TELLING = """
+import json, os, sys, threading, decentral, msgpack
+found = {"code": decentral.__file__, "packages": msgpack.__file__, "threads": threading.active_count()}
+found |= {"omp": os.environ["OMP_NUM_THREADS"], "heard": os.read(0, 99).decode()}
+print(json.dumps(found), flush=True)
+os.read(0, 1)
+print("tidied up", flush=True)
+"""
+
+
+def test_the_probe_goes_on_as_the_agent(lab: Lab, tmp_path: Path) -> None:
+    """With what was brought, without a thread, to its own end; where nothing lacks, in one login."""
+    (lab.checkout / "launch" / "agent").mkdir()
+    (lab.checkout / AGENT).write_text(TELLING)
+    host, logins = lab.host("h1"), lab.path / "h1" / "logins"
+    (lab.path / "h1" / "login").write_text("echo >> logins")
+    counts = []
+    for _ in range(2):
+        logins.write_text("")
+        starter = RemoteStarter(Ssh(), Software(root=lab.checkout))
+        with (tmp_path / "log").open("wb") as log, starter.prepared([host], print, print) as places:
+            agent = starter.start(host, log)
+        with agent:
+            assert agent.stdin is not None
+            assert agent.stdout is not None
+            os.write(agent.stdin.fileno(), b"an order")
+            assert json.loads(agent.stdout.readline()) == {
+                "code": f"{places['h1'].code}/decentral/__init__.py",
+                "packages": f"{places['h1'].packages}/msgpack/__init__.py",
+                "threads": 1,
+                "omp": "1",
+                "heard": "an order",
+            }
+            agent.stdin.close()
+            assert agent.stdout.read() == b"tidied up\n"
+        counts.append(len(logins.read_text()))
+    assert counts[0] > counts[1] == 1
+
+
+def test_a_start_ahead_that_is_given_up_brings_nothing(lab: Lab) -> None:
+    """As where the trial refuses the experiment."""
+    hosts, looked = Hosts(hosts=(lab.host("h1"),), source="hosts"), threading.Event()
+
+    class Starter(RemoteStarter):
+        def prepared(self, hosts, tell, wanted):
+            return super().prepared(hosts, tell, lambda: (looked.set(), wanted()))
+
+    starter = Starter(Ssh(), Software(root=lab.checkout))
+    with closing(ClusterExecutor(hosts, starter, lab.told.append)) as fleet:
+        fleet.start_ahead()
+        assert looked.wait(60)
+    assert lab.told == []
+    assert os.listdir(lab.path / "h1") == []
 
 
 def test_every_host_that_fails_is_named_with_its_cause(lab: Lab) -> None:

@@ -17,14 +17,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral.errors import PreflightError
-from decentral.launch.hosts.deploy import Place, RemoteStarter
+from decentral.launch.hosts.deploy import RemoteStarter
 from decentral.launch.hosts.hosts import Host, Slurm
-from decentral.launch.hosts.remote import end
+from decentral.launch.hosts.remote import ProbeConnection, end
 from decentral.launch.hosts.software import Software
 
 ROOT = Path(__file__).resolve().parents[2]
 BATCH = ROOT / "launch" / "cluster.sbatch"
-PLACE = Place(python="/opt/python", code="/opt/code", folder="/opt", copied=True)
 WORDS = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), max_size=20)
 
 
@@ -51,8 +50,11 @@ def test_srun_gets_no_secrets_and_no_defaults_of_the_job(monkeypatch: pytest.Mon
 def test_a_missing_srun_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "env").symlink_to(str(shutil.which("env")))
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(PreflightError, match=r"srun.*No such file or directory; srun -w n1 true must work"):
-        RemoteStarter(Slurm(), Software()).prepare([Host(name="n1")], print)
+    with (
+        pytest.raises(PreflightError, match=r"srun.*No such file or directory; srun -w n1 true must work"),
+        RemoteStarter(Slurm(), Software()).prepared([Host(name="n1")], print, print),
+    ):
+        pass
 
 
 class TestBatchScript:
@@ -128,16 +130,13 @@ def test_an_agent_through_a_stand_in_for_srun(monkeypatch: pytest.MonkeyPatch, t
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setenv("API_TOKEN", "x")
-    starter = RemoteStarter(Slurm(), Software())
-    starter.places = {"n1": PLACE}
     with (tmp_path / "log").open("ab") as log:
-        child = starter.start(Host(name="n1"), log)
+        child = ProbeConnection(Slurm(), Host(name="n1", python="/opt/python")).hand_over(log)
     assert child.stdin is not None
     assert child.stdout is not None
     with child.stdin, child.stdout:
         arguments, environment = json.loads(child.stdout.readline())
-        assert arguments[-3:] == ["/opt/python", "-P", "/opt/code/decentral/launch/agent/__main__.py"]
-        assert "PYTHONPATH=/opt/code" in arguments
+        assert arguments[-1] == "/opt/python"
         assert "API_TOKEN" not in environment
         assert "DECENTRAL_TEST_SESSION" not in environment
         began = time.monotonic()

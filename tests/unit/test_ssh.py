@@ -19,16 +19,9 @@ from typer.testing import CliRunner
 
 from decentral.launch.cli import app
 from decentral.launch.hosts.hosts import Host, Ssh
-from decentral.launch.hosts.remote import (
-    ENVIRONMENT,
-    LocalStarter,
-    agent_command,
-    agent_words,
-    end,
-    spawn,
-)
+from decentral.launch.hosts.remote import ENVIRONMENT, LocalStarter, ProbeConnection, end, spawn
 
-REPORT = "import json, os, sys; print(json.dumps([sys.argv[1:], dict(os.environ)]))"
+REPORT = "import json, os; print(json.dumps(dict(os.environ)), flush=True)"
 TEXT = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), max_size=20)
 TRICKS = """
 -oProxyCommand=touch x
@@ -56,8 +49,16 @@ def ssh_command(host: Host, remote: list[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("shell", ["/bin/sh", "/bin/bash"])
-def test_an_agent_is_started_in_whatever_folder(shell: str, tmp_path: Path) -> None:
+def test_an_agent_is_started_in_whatever_folder(
+    shell: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Paths of Python, code and data that hold what a shell or env would take for something else."""
+    ran, ssh = tmp_path / "ran", tmp_path / "ssh"
+    ran.mkdir()
+    # As sshd does: all words after the host, joined by spaces, are given to the login shell.
+    login = f'cd {shlex.quote(str(ran))}; exec {shell} -c "$*"'
+    ssh.write_text(f'while [ "$1" != -- ]; do shift; done; shift 2; {login}')
+    monkeypatch.setenv("DECENTRAL_SSH", shlex.join(["sh", str(ssh)]))
 
     @settings(max_examples=25)
     @given(
@@ -70,24 +71,16 @@ def test_an_agent_is_started_in_whatever_folder(shell: str, tmp_path: Path) -> N
         folder = tmp_path / "hosts" / f"a={name}"
         folder.mkdir(parents=True, exist_ok=True)
         python = folder / "python"
-        python.write_text(
-            f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -I -S -c {shlex.quote(REPORT)} "$@"\n'
-        )
+        python.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -I -S "$@"\n')
         python.chmod(0o755)
-        ran = tmp_path / "ran"
-        ran.mkdir(exist_ok=True)
-        remote = agent_command(str(python), str(folder), {"PYTHONPATH": str(folder), "DECENTRAL_DATA": data})
-        command = ssh_command(Host(name="h"), remote)
-        # As sshd does: all words after the host, joined by spaces, are given to the login shell.
-        given_words = " ".join(command[command.index("--") + 2 :])
-        done = subprocess.run([shell, "-c", given_words], cwd=ran, capture_output=True, text=True, check=True)
-        arguments, environment = json.loads(done.stdout)
-        assert arguments == agent_words(folder)
-        assert {
-            **ENVIRONMENT,
-            "PYTHONPATH": str(folder),
-            "DECENTRAL_DATA": data,
-        }.items() <= environment.items()
+        (folder / "agent.py").write_text(REPORT)
+        wanted = {**ENVIRONMENT, "PYTHONPATH": str(folder), "DECENTRAL_DATA": data}
+        line = ProbeConnection(Ssh(), Host(name="h", python=str(python)))
+        line.ask("become", program=str(folder / "agent.py"), environment=wanted)
+        with (tmp_path / "log").open("wb") as log, line.hand_over(log) as agent:
+            assert agent.stdout is not None
+            environment = json.loads(agent.stdout.readline())
+        assert wanted.items() <= environment.items()
         assert os.listdir(ran) == []
 
     check()
