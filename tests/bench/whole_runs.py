@@ -9,8 +9,9 @@ Prints a JSON line per measurement.
   first run to there.
 * ``sweep``: CPU time of all processes, here and on hosts, of the 45 runs of tests/bench/sweep.py on one host
   with all cores and on three with one each, and whether all models are the same to the bit. Both run at the
-  same time, as the machine's speed varies by more than they differ. Every host imports torch, so the ratio
-  depends on how long runs are: ``--rounds``. With ``--power-cut`` one of the three is lost in the middle.
+  same time and are kept abreast, as the machine's speed varies by more than they differ. Every host imports
+  torch, so the ratio depends on how long runs are: ``--rounds``. With ``--power-cut`` one of the three is
+  lost in the middle.
 
 What others do on the machine lengthens wall times, those on ten hosts most: ``load`` says how many processes
 wanted a processor meanwhile.
@@ -28,6 +29,7 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from statistics import median
@@ -38,7 +40,7 @@ import psutil
 from tests.bench.sweep import GRID
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
-from tests.lab.launching import lines_of
+from tests.lab.launching import agent, lines_of
 from tests.lab.view import ROOT
 
 Measured: TypeAlias = tuple[Path, dict[str, float]]
@@ -167,6 +169,16 @@ def models(run: Path) -> dict[str, list[str]]:
     }
 
 
+def _abreast(lab: Lab, behind: int) -> None:
+    """Give the one host more of the processors, the more runs it is ``behind`` the three.
+
+    The kernel shares them equally among logins, whatever runs in each.
+    """
+    with suppress(ValueError, OSError, psutil.NoSuchProcess):  # its sweep is over
+        nice = max(-12, min(3, -4 - 2 * behind))
+        Path(f"/proc/{agent(lab, *ONE).pid}/autogroup").write_text(str(nice), encoding="ascii")
+
+
 def sweep(lab: Lab, folder: Path, executor: str, rounds: int, *, power_cut: bool) -> None:
     """See the module."""
     one = write_hosts(lab, folder / "one.toml", hosts=ONE)
@@ -174,13 +186,17 @@ def sweep(lab: Lab, folder: Path, executor: str, rounds: int, *, power_cut: bool
     file, lost_s = folder / "grid.toml", list[float]()
     file.write_text(GRID, encoding="utf-8")
 
+    ended = {one: 0, three: 0}
+
     def on(hosts: Path, out: str, *words: str, done: Callable[[int], None] = lambda _: None) -> Measured:
         return run(
             file, folder / out / hosts.stem, "--hosts", hosts, "--executor", executor, *words, done=done
         )
 
-    def cut(done: int) -> None:
-        if power_cut and done == HALF:
+    def hear(hosts: Path, done: int) -> None:
+        ended[hosts] = done
+        _abreast(lab, ended[three] - ended[one])
+        if power_cut and hosts == three and done == HALF:
             lost_s.append(_cpu_s(lab, THREE[-1:]))
             lab.power_cut(THREE[-1])
 
@@ -189,8 +205,8 @@ def sweep(lab: Lab, folder: Path, executor: str, rounds: int, *, power_cut: bool
     _quiet(lab)
     before_s, length = [_cpu_s(lab, ONE), _cpu_s(lab, THREE)], f"--set=run.max_rounds={rounds}"
     with ThreadPoolExecutor(1) as beside:
-        alone = beside.submit(on, one, f"sweep-{rounds}", length)
-        spread = on(three, f"sweep-{rounds}", length, done=cut)
+        alone = beside.submit(on, one, f"sweep-{rounds}", length, done=partial(hear, one))
+        spread = on(three, f"sweep-{rounds}", length, done=partial(hear, three))
     _quiet(lab)
     one_s = alone.result()[1]["cpu_s"] + _cpu_s(lab, ONE) - before_s[0]
     three_s = spread[1]["cpu_s"] + _cpu_s(lab, THREE) + sum(lost_s) - before_s[1]
