@@ -42,7 +42,7 @@ from decentral.launch.run_folder.files import copied
 from decentral.launch.run_folder.folder import FolderLock, JobFolder, PrivateFolder, book_of
 from decentral.launch.worker.failure import refusal, told
 from decentral.launch.worker.learning import LocalLearning, fingerprint, load_learning
-from decentral.launch.worker.process import outlive_parent
+from decentral.launch.worker.process import importing, outlive_parent
 from decentral.launch.worker.trainers import RemoteLearning, address
 from decentral.launch.worker.worker import WorkerProcess
 from decentral.launch.worker.workload import workload_of
@@ -201,7 +201,8 @@ class HostedJob:
             self._resources.callback(trainers.end, self._number)
             return trainers.load(self._number, world, self._job.training, files)
         # This imports torch if the task needs it, whose threads ``ENVIRONMENT`` limits to one.
-        learning = load_learning(unpacked(self._job.training, files), self._host.tasks)
+        with importing():
+            learning = load_learning(unpacked(self._job.training, files), self._host.tasks)
         return learning, Loaded(learning.measured_ns(), fingerprint(learning), ["cpu"])
 
     def _fork(self, nominal_ns: int) -> None:
