@@ -75,7 +75,8 @@ def test_an_agent_is_started_in_whatever_folder(
         python.chmod(0o755)
         (folder / "agent.py").write_text(REPORT)
         wanted = {**ENVIRONMENT, "PYTHONPATH": str(folder), "DECENTRAL_DATA": data}
-        line = ProbeConnection(Ssh(), Host(name="h", python=str(python)))
+        found = Host(name="h").model_copy(update={"python": str(python)})  # no hosts file has line breaks
+        line = ProbeConnection(Ssh(), found)
         line.ask("become", program=str(folder / "agent.py"), environment=wanted)
         with (tmp_path / "log").open("wb") as log, line.hand_over(log) as agent:
             assert agent.stdout is not None
