@@ -74,8 +74,7 @@ class ClusterExecutor(Executor):
         self._tell = tell
         self.own = own
         self._ahead: Future[dict[str, AgentConnection]] | None = None
-        self._decided = threading.Event()
-        """Whether hosts are to be used or not."""
+        self._started_or_closed = threading.Event()
         self._starting = ThreadPoolExecutor(1)
         """What it starts ends with its thread, which therefore lasts until ``close``."""
         self._lines: dict[str, AgentConnection] = {}
@@ -93,8 +92,8 @@ class ClusterExecutor(Executor):
         self._ahead = self._starting.submit(self._connect)
 
     def _connect(self) -> dict[str, AgentConnection]:
-        lines, hosts = {}, self._hosts.hosts
-        with self._starter.prepared(hosts, self._tell, self._decided.wait), ExitStack() as unless_all:
+        lines, hosts, before_copying = {}, self._hosts.hosts, self._started_or_closed.wait
+        with self._starter.prepared(hosts, self._tell, before_copying), ExitStack() as unless_all:
             for host in hosts:
                 lines[host.name] = AgentConnection(host, self._starter)
                 unless_all.callback(lines[host.name].close, time.monotonic())
@@ -113,7 +112,7 @@ class ClusterExecutor(Executor):
         try:
             with nullcontext() if interruption is None else interruption.calling(self._starter.cancel):
                 ahead, self._ahead = self._ahead, None
-                self._decided.set()
+                self._started_or_closed.set()
                 self._lines = self._connect() if ahead is None else ahead.result()
         except PreflightError:
             if interruption is None or not interruption.count:
@@ -330,7 +329,7 @@ class ClusterExecutor(Executor):
         if self._ahead is not None:  # its agents have nothing to tidy up
             ahead, self._ahead, by_s = self._ahead, None, 0.0
             self._starter.cancel()
-            self._decided.set()
+            self._started_or_closed.set()
             lines = {} if ahead.exception() else ahead.result()
         for line in lines.values():
             line.close(by_s)

@@ -191,7 +191,7 @@ class RemoteStarter(remote.LocalStarter):
 
     @contextmanager
     def prepared(
-        self, hosts: Sequence[Host], tell: Callable[[str], None], wanted: Callable[[], object]
+        self, hosts: Sequence[Host], tell: Callable[[str], None], before_copying: Callable[[], object]
     ) -> Iterator[dict[str, Place]]:
         """Bring code, packages and, if asked, data to all hosts at once, each only what it lacks.
 
@@ -210,12 +210,12 @@ class RemoteStarter(remote.LocalStarter):
             plans = self._plans(hosts)
             if lacking := [plan for plan in plans.values() if plan.copies or plan.pip]:
                 logins.close()  # they would not wait for answers that queue behind what is copied
-                wanted()
+                before_copying()
                 if self._cancelled:
                     raise PreflightError("nothing is to be brought to hosts any more")
                 self._bring_all(lacking, tell)
                 self._ready = logins.enter_context(
-                    self._probes([*map(_again, plans.values())], patient=False)
+                    self._probes([*map(_with_planned_python, plans.values())], patient=False)
                 )
             _each(become, others)
             yield {name: plan.place for name, plan in plans.items()}
@@ -250,7 +250,7 @@ class RemoteStarter(remote.LocalStarter):
         return plans
 
     def _bring_all(self, plans: Sequence[Plan], tell: Callable[[str], None]) -> None:
-        of, hosts = {plan.host.name: plan for plan in plans}, [*map(_again, plans)]
+        of, hosts = {plan.host.name: plan for plan in plans}, [*map(_with_planned_python, plans)]
         for told in _announced(plans, self._software):
             tell(told)
         with self._probes(hosts, patient=True) as lines:
@@ -313,8 +313,7 @@ class RemoteStarter(remote.LocalStarter):
             remote.end(process)
 
 
-def _again(plan: Plan) -> Host:
-    """The host of ``plan``, with the Python that it was made for."""
+def _with_planned_python(plan: Plan) -> Host:
     return plan.host.model_copy(update={"python": plan.place.python})
 
 

@@ -103,11 +103,11 @@ class LocalStarter:
         self._folders = folders
 
     def prepared(
-        self, hosts: Sequence[Host], tell: Callable[[str], None], wanted: Callable[[], object]
+        self, hosts: Sequence[Host], tell: Callable[[str], None], before_copying: Callable[[], object]
     ) -> AbstractContextManager[object]:
         """Inside the block every host has what agents need, and ``start`` may be called once for each.
 
-        ``wanted`` is called before anything is brought to a host, and may wait. ``tell`` hears a line on what
+        ``before_copying`` is called where a host lacks something, and may wait. ``tell`` hears a line on what
         takes time. The calling thread must live as long as the agents may.
 
         Raises:

@@ -164,8 +164,8 @@ def test_a_start_ahead_that_is_given_up_brings_nothing(lab: Lab) -> None:
     hosts, looked = Hosts(hosts=(lab.host("h1"),), source="hosts"), threading.Event()
 
     class Starter(RemoteStarter):
-        def prepared(self, hosts, tell, wanted):
-            return super().prepared(hosts, tell, lambda: (looked.set(), wanted()))
+        def prepared(self, hosts, tell, before_copying):
+            return super().prepared(hosts, tell, lambda: (looked.set(), before_copying()))
 
     starter = Starter(Ssh(), Software(root=lab.checkout))
     with closing(ClusterExecutor(hosts, starter, lab.told.append)) as fleet:
