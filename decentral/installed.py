@@ -1,7 +1,11 @@
-"""Where this package lies: in a checkout, whose folders are linked into it, or among installed packages."""
+"""Where this package is located, and which other files belong to installed packages."""
 
 from __future__ import annotations
 
+import os
+import re
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 PACKAGE = Path(__file__).parent
@@ -14,3 +18,53 @@ RUNS = (CHECKOUT or Path()) / "results" / "runs"
 def page(name: str) -> str:
     """Where a page of docs/ is to be read."""
     return str(PACKAGE / "docs" / name)
+
+
+_STANDARD_LIBRARY = Path(os.path.realpath(os.__file__)).parent
+_PACKAGE_FOLDERS = ("site-packages", "dist-packages")
+
+
+@cache
+def is_installed(file: str | Path) -> bool:
+    """Return whether ``file`` belongs to an installed package or to the standard library.
+
+    It does not matter how Python finds the package: in the active environment, on ``PYTHONPATH`` or through a
+    ``.pth`` file. Every other file is the user's code, including a package that is installed in editable mode
+    and the cells of a notebook. The files of decentral itself count as installed unless they are a checkout.
+
+    Args:
+        file: a module's ``__file__``, a code object's ``co_filename``, or the folder of a package.
+    """
+    if str(file).startswith("<"):
+        return str(file).startswith("<frozen ")
+    path = Path(os.path.realpath(file))
+    paths = [path, *path.parents]
+    if any(each == _STANDARD_LIBRARY or each.name in _PACKAGE_FOLDERS for each in paths):
+        return True
+    # The folder of `pip install --target` can have any name, and can contain the user's files too.
+    return any(recorded_files(each.parent, each.name) for each in paths[:-1])
+
+
+@cache
+def recorded_files(folder: Path, name: str) -> tuple[bytes, ...]:
+    """Return the lines (path, checksum) that an installer recorded for the entry ``name`` in ``folder``.
+
+    The result is empty if no installer put it there. ``importlib.metadata`` is much slower at this.
+    """
+    records = _records(folder)
+    likely = [record for record in records if record.parent.name.startswith(f"{name}-")]
+    lines: list[bytes] = []
+    for record in likely or records:
+        with suppress(OSError):
+            content = b"\n" + record.read_bytes()
+            lines += re.findall(rb"\n(%s[/,][^\r\n]*)" % re.escape(os.fsencode(name)), content)
+    return tuple(sorted(lines))
+
+
+@cache
+def _records(folder: Path) -> list[Path]:
+    """Return the file lists of all distributions that are installed in ``folder``."""
+    try:
+        return [folder / name / "RECORD" for name in os.listdir(folder) if name.endswith(".dist-info")]
+    except OSError:
+        return []
