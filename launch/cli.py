@@ -531,8 +531,9 @@ def validate(*, context: typer.Context, **_: Any) -> None:
 def _show_plan(study: Study, given: Mapping[str, Any], hosts: Hosts | None) -> None:
     """Check ``study`` and print what its arms would do, and what each of ``hosts`` would bear."""
     from decentral.launch.experiment.sweep import tuned_conditions
+    from decentral.launch.plan.engines import choose_engines, describe_engines, fallback_notes
     from decentral.launch.plan.plan import PLAN_HEADER, alike, check_hosts, links, plan_rows, processes
-    from decentral.launch.plan.trial import check_all, left_to_torch, notes, target_note
+    from decentral.launch.plan.trial import check_all, notes, target_note
 
     executor, whole = given["executor"], list[str]()
     check_all(study, executor)
@@ -545,11 +546,14 @@ def _show_plan(study: Study, given: Mapping[str, Any], hosts: Hosts | None) -> N
         typer.echo("asynchronous arms send less where links are busy: run --dry-run --predict tells how much")
     for line in links(alike(study)):
         typer.echo(line)
+    engines = choose_engines(study.runs)
+    for line in describe_engines(study.runs, engines):
+        typer.echo(line)
     typer.echo(processes(study, executor))
     if hosts is not None:
         _show_hosts(study, hosts, whole)
     tuned = [] if study.tuning is None else tuned_conditions(study.experiment)
-    for note in tuned + notes(study, left_to_torch(study)) + target_note(study):
+    for note in tuned + notes(study, fallback_notes(engines)) + target_note(study):
         typer.echo(f"NOTE: {note}")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from operator import attrgetter
@@ -13,10 +13,11 @@ from pathlib import Path
 from decentral.errors import Interrupted, PreflightError, RunFailed
 from decentral.files import sync, unwritable
 from decentral.launch.executors.executor import Executor
+from decentral.launch.experiment.run import Run
 from decentral.launch.hosts.requirements import check_writable
 from decentral.launch.progress.display import Progress
 from decentral.launch.reuse import still
-from decentral.launch.run_folder.checkpoints import newest
+from decentral.launch.run_folder.checkpoints import Checkpoint, newest
 from decentral.launch.run_folder.folder import HELD, FolderLock, JobFolder
 from decentral.launch.run_folder.manifest import Job, Manifest, Outcome
 from decentral.launch.worker.interruption import Interruption
@@ -159,8 +160,15 @@ def _first_of(failed: Sequence[tuple[Job, Outcome]], begun: int) -> Outcome:
     )
 
 
-def made_ready(job: Job, begun_as: str | None, display: Progress) -> Job:
+def made_ready(
+    job: Job,
+    begun_as: str | None,
+    display: Progress,
+    mismatch: Callable[[Run, Checkpoint], str | None] = lambda run, checkpoint: None,
+) -> Job:
     """``job``, its folder as it is to be gone on with; its identity is that with which it was begun, or none.
+
+    The job restarts if ``mismatch`` returns a reason why it cannot continue from its checkpoint.
 
     Raises:
         PreflightError: others still write into it, or it cannot be changed.
@@ -172,7 +180,9 @@ def made_ready(job: Job, begun_as: str | None, display: Progress) -> Job:
     found, problems = newest(job.folder)
     for problem in problems:
         display.note(f"{name}: damaged checkpoint passed over: {problem}")
-    if found is not None:
+    if found is not None and (reason := mismatch(job.run, found)) is not None:
+        display.note(f"WARNING: {name} restarts, because checkpoint {found.number} does not fit: {reason}")
+    elif found is not None:
         found.go_back()
         display.note(
             f"{name}: goes on from checkpoint {found.number}, round {found.rounds}, at {found.time_s:g} s"

@@ -15,6 +15,7 @@ from itertools import product
 from math import inf
 from operator import attrgetter
 from pathlib import Path
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from pydantic import ValidationError
@@ -38,9 +39,16 @@ from decentral.launch.hosts.requirements import check_facts, preflight
 from decentral.launch.hosts.spread import Spread, takers, told
 from decentral.launch.hosts.user_modules import OwnModules, admit, differences, own_modules
 from decentral.launch.jobs import Jobs, made_ready
+from decentral.launch.plan.engines import (
+    Engines,
+    checkpoint_mismatch,
+    choose_engines,
+    fallback_notes,
+    uncompiled_arms,
+)
 from decentral.launch.plan.plan import check_hosts
 from decentral.launch.plan.study import Study, study_of
-from decentral.launch.plan.trial import check_all, left_to_torch, notes
+from decentral.launch.plan.trial import check_all, notes
 from decentral.launch.progress.display import LiveFile, Progress, View, duration
 from decentral.launch.progress.watch import RunStatus, look
 from decentral.launch.reuse import finished, identified, take
@@ -202,8 +210,8 @@ def _begin(
 
     ``known`` is to be told besides what ``notes`` finds; ``fleet`` was started ahead.
     """
-    by_torch = left_to_torch(study)
-    known, study = [*known, *notes(study, by_torch)], study.by_torch(by_torch)
+    engines = choose_engines(study.runs)
+    known, study = [*known, *notes(study, fallback_notes(engines))], study.by_torch(uncompiled_arms(engines))
     experiment, display.before_s = study.experiment, 0.0
     for note in known:
         display.note(f"NOTE: {note}")
@@ -215,7 +223,7 @@ def _begin(
             kept = copied(found, folder.path / "files")
             copies = {path: str(folder.path / entry["copy"]) for path, entry in kept.items()}
             runs = [moved(run, copies) for run in study.runs]
-            jobs = identified(jobs_of(runs, experiment.arms, folder), session.hosts)
+            jobs = identified(jobs_of(runs, experiment.arms, folder, engines), session.hosts)
             reuse = bool(experiment.sweep) if options.reuse is None else options.reuse
             manifest = Manifest.begun(
                 experiment,
@@ -307,11 +315,20 @@ def _session(
             yield Session(options, display, fleet, here, interruption)
 
 
-def jobs_of(runs: Sequence[Run], arms: Sequence[Arm], folder: RunFolder) -> list[Job]:
+def jobs_of(
+    runs: Sequence[Run], arms: Sequence[Arm], folder: RunFolder, engines: Engines = MappingProxyType({})
+) -> list[Job]:
     """The ``runs`` of an experiment with these ``arms``, in the order of the manifest."""
     slugs = {arm.name: slug for arm, slug in zip(arms, folders_of(arms), strict=True)}
+    names = {key: engine.name for key, engine in engines.items()}
     return [
-        Job(run, folder.job(slugs[run.arm.name], run.seed), number=number) for number, run in enumerate(runs)
+        Job(
+            run,
+            folder.job(slugs[run.arm.name], run.seed),
+            number=number,
+            engine=names.get((run.arm.name, run.seed)),
+        )
+        for number, run in enumerate(runs)
     ]
 
 
@@ -504,12 +521,15 @@ def _go_on(seen: RunStatus, options: RunOptions, display: Progress) -> Path:
             display.note(f"WARNING: {warning}")
         options = replace(options, out=folder.path, executor=executor)
         runs = [run for run in study.runs if (run.arm.name, run.seed) in left]
+        engines = choose_engines(runs)
+        for arm, note in fallback_notes(engines).items():
+            display.note(f'NOTE: arm "{arm}": {note}')
 
         with _session(runs, options, display) as session:
             entries = seen.manifest["jobs"]
-            jobs = [job for job in jobs_of(study.runs, asked.arms, folder) if job.run in runs]
+            jobs = [job for job in jobs_of(study.runs, asked.arms, folder, engines) if job.run in runs]
             jobs = [
-                made_ready(job, entries[job.number].get("identity"), display)
+                made_ready(job, entries[job.number].get("identity"), display, checkpoint_mismatch)
                 for job in identified(jobs, session.hosts)
             ]
             manifest = Manifest.resumed(

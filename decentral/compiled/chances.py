@@ -6,10 +6,13 @@ who draws when.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
+from decentral import FloatArray
 from decentral.compiled.loops import Value
-from decentral.compiled.tensors import Operation, Size, Tensor, Unknown, count
+from decentral.compiled.tensors import Operation, PerRow, Shape, Size, Tensor, Unknown, count, laid_out
 
 if TYPE_CHECKING:
     from decentral.compiled.program import Program
@@ -21,7 +24,7 @@ _BITS = 24
 """Bits of a random number, as many as the significand of a float has."""
 
 
-def bernoulli(program: Program, x: Tensor, probability: float) -> Tensor:
+def bernoulli(program: Program, x: Tensor, probability: float = 0.5) -> Tensor:
     """1 with this probability, else 0, in the shape of ``x``."""
     if program.seed is None:
         raise Unknown("random numbers")
@@ -43,3 +46,25 @@ def _mixed(bits: Value) -> Value:
     for places, factor in _FACTORS:
         bits = (bits ^ bits.shifted_right(places, signed=False)) * factor
     return bits
+
+
+def uniform_numbers(seed: int, number: int, shape: Shape, rows: int) -> FloatArray:
+    """Return the random numbers that call ``number`` of ``bernoulli`` compares with its probability.
+
+    With them, eager PyTorch can repeat a compiled step that has dropout.
+    """
+
+    def mixed(bits: Any) -> Any:
+        for places, factor in _FACTORS:
+            bits = (bits ^ (bits >> np.uint64(places))) * np.uint64(factor % (1 << 64))
+        return bits
+
+    sizes = [size.times * rows if isinstance(size, PerRow) else size for size in shape]
+    indices = np.indices(sizes, dtype=np.uint64, sparse=True)
+    places = np.zeros(sizes or 1, dtype=np.uint64)
+    for index, stride in zip(indices, laid_out(shape), strict=True):
+        places += index * np.uint64(stride)
+    start = mixed(np.array([(seed + number * _STEP) % (1 << 64)], dtype=np.uint64))
+    bits = mixed(start + places * np.uint64(_STEP)) >> np.uint64(64 - _BITS)
+    numbers: FloatArray = (bits.astype(np.float32) * np.float32(2.0**-_BITS)).reshape(sizes)
+    return numbers

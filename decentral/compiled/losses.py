@@ -99,7 +99,9 @@ def _nll_loss_backward(
         factor = factor / to.read(2, 0)
     for row in to.loop(to.size(rows)):
         place, weight = _class_of(to, row * apart, ignored)
-        to.write(factor * weight, 0, row * strides[0] + place * strides[1])
+        # If all rows are ignored, the factor is infinite, and their gradient is still zero.
+        gradient = to.read(3, row * apart).equals(ignored).choose(-0.0, factor * weight)
+        to.write(gradient, 0, row * strides[0] + place * strides[1])
 
 
 def _class_of(to: Operation, place: Value, ignored: int) -> tuple[Value, Value]:

@@ -68,6 +68,7 @@ class _Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
         results = operation(*args, **kwargs)
         if isinstance(results, torch.Tensor):
             self._keep(results, node)
+            node.meta["shape"] = tuple(results.shape)
         elif isinstance(results, int | float | complex):
             if operation is not torch.ops.aten.is_same_size.default:
                 raise RuntimeError(f"what follows depends on numbers ({operation})")

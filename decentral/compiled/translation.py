@@ -15,7 +15,7 @@ from torch.fx import Node
 from decentral.compiled.operations import KNOWN
 from decentral.compiled.program import Program
 from decentral.compiled.recording import Tensors, operations
-from decentral.compiled.tensors import PerRow, Tensor, Unknown
+from decentral.compiled.tensors import PerRow, Shape, Tensor, Unknown
 
 ROWS = 3, 5
 """Rows of the two batches. No operation does otherwise with more rows."""
@@ -30,6 +30,7 @@ class Recording:
 
     Attributes:
         constants: tensors that the function brought with it.
+        masks: the shapes of its dropout masks, in order.
         draws: whether it draws random numbers.
 
     Raises:
@@ -42,7 +43,8 @@ class Recording:
         try:
             first, second = (operations(function, *examples(rows)) for rows in ROWS)
         except Exception as error:  # of the user's module; torch will tell, if it is wrong
-            raise Unknown(f"{error}") from error
+            cause = str(error).partition("\n")[0]
+            raise Unknown(f"this code ({cause})") from error
         self._nodes, others = list(first.graph.nodes), list(second.graph.nodes)
         if [str(node.target) for node in self._nodes] != [str(node.target) for node in others]:
             raise Unknown("operations that depend on the number of rows")
@@ -57,7 +59,12 @@ class Recording:
         # What lies where depends on these, and no operation need name them.
         tensors = [*examples(ROWS[0]), *self.constants]
         self._kinds = [(str(each.dtype), tuple(each.shape)) for each in tensors]
-        self.draws = any("bernoulli" in str(node.target) for node in self._needed)
+        self.masks: list[Shape] = [
+            _merged(node.meta["shape"], other.meta["shape"], {})
+            for node, other in self._others.items()
+            if node.target is torch.ops.aten.bernoulli_.float
+        ]
+        self.draws = bool(self.masks)
 
     def __str__(self) -> str:
         pairs = self._others.items()
@@ -97,6 +104,8 @@ class Recording:
                 return [found[result] for result in results]
             elif node.target is getitem:
                 found[node] = found[node.args[0]][node.args[1]]
+            elif _changes(node) and _shares_memory(node.args[0], found, constants):
+                raise Unknown("changes to a tensor that is not part of the model")
             else:
                 found[node] = _done(program, node, self._others[node], found)
             for argument in node.all_input_nodes:
@@ -121,6 +130,10 @@ def _changes(node: Node) -> bool:
     return schema is not None and schema.is_mutable
 
 
+def _shares_memory(argument: Any, found: dict[Node, Any], tensors: Sequence[Tensor]) -> bool:
+    return isinstance(argument, Node) and any(found[argument].memory == each.memory for each in tensors)
+
+
 def _done(program: Program, node: Node, other: Node, found: dict[Node, Any]) -> Any:
     operation, name = node.target, str(node.target)
     if _changes(node) and operation not in KNOWN:
@@ -134,6 +147,8 @@ def _done(program: Program, node: Node, other: Node, found: dict[Node, Any]) -> 
         raise Unknown(f"{name}, used in this way") from error
     if _changes(node):
         program.overwrite(args[0], result)
+        if not program.protects(args[0]):  # the next operation of a chain must change the same memory
+            return args[0]
     return result
 
 

@@ -26,7 +26,7 @@ from decentral.compiled.translation import Recording
 from decentral.tasks._descent import descent
 from decentral.tasks.base import Sgd
 from decentral.tasks.compiled_learner import CompiledSteps
-from decentral.tasks.draws import Draws, drawn_without_torch
+from decentral.tasks.draws import Draws
 from decentral.tasks.flat_model import FlatModel, agree, draw, in_mode, views
 from decentral.tasks.optimizers import settings_of
 from decentral.tasks.rows import Prepare
@@ -40,9 +40,6 @@ _TARGETS, _LOSSES, _GRADIENT, _MEANS, _KNOWN, _SEEDS = range(3, 9)
 _FLOAT_BYTES = BYTES[FLOAT]
 _MOST_PARAMETERS = 1_000_000
 """Larger ones wait for memory, for which torch orders its products."""
-_CLOSE = 1e-2
-"""Relative difference from what torch computes that rounding may explain."""
-
 _CLIP_EPSILON = 1e-6
 """As in torch's ``clip_grad_norm_``."""
 
@@ -91,7 +88,6 @@ class CompiledModule:
             f"outputs {recording}", write, rows=batch, moves=moves, folder=code_folder()
         )
         self._held, self._variances = _held(recording), parts.variances
-        _compare(self.outputs(parts.x, inputs), expected.numpy())
 
     def takes(self, x: FloatArray, inputs: AnyArray) -> bool:
         """Whether these are of the types and shapes that it was compiled for."""
@@ -174,34 +170,15 @@ def compiled_steps(
         moves=[0, 0, *rows_bytes, _FLOAT_BYTES, 0, 0, known * _FLOAT_BYTES, BYTES[INTEGER]],
         folder=code_folder(),
     )
-    made = CompiledSteps(
+    return CompiledSteps(
         code=code,
         constants=_held(recording),
         size=size,
         variances=parts.variances,
         descent=change,
         draws=recording.draws,
+        masks=recording.masks,
     )
-    if not recording.draws:  # torch would draw others
-        batch = [each[: sgd.batch] for each in sample]
-        mean, *expected = gradients(*parts.examples(len(batch[0]), *batch))
-        _compare(_tried(made, known, parts.x, batch), mean.numpy())
-        _compare(made.gradient, _shortened_to(parts.flat(expected, reached), sgd.clip_norm))
-    return made
-
-
-def _tried(steps: CompiledSteps, known: int, x: FloatArray, batch: Sequence[AnyArray]) -> FloatArray:
-    """The loss of a step on ``batch``, which needs to know so many numbers."""
-    inputs, targets = batch
-    means = np.zeros((steps.descent.means, steps.size), dtype=np.float32)
-    sizes, seeds = np.array([len(inputs)]), np.zeros(1, dtype=np.int64)
-    return steps.train(x.copy(), means, np.zeros((1, known), np.float32), seeds, (sizes, inputs, targets))
-
-
-def _shortened_to(gradient: FloatArray, clip_norm: float | None) -> FloatArray:
-    if clip_norm is not None:
-        gradient *= min(1.0, clip_norm / (float(np.linalg.norm(gradient)) + _CLIP_EPSILON))
-    return gradient
 
 
 class _Parts:
@@ -218,9 +195,12 @@ class _Parts:
         if model.converted:
             raise Unknown("parameters of another type than float32")
         if sum(each.numel() for each in model.module.parameters()) > _MOST_PARAMETERS:  # frozen ones, too
-            raise Unknown(f"a model of more than {_MOST_PARAMETERS:,} parameters, of which torch is quicker")
+            raise Unknown(
+                f"a model of more than {_MOST_PARAMETERS:,} parameters, for which PyTorch is faster"
+            )
         like = agree(model.module, model.shapes)
         self.x = draw(model.factory, model.shapes, 0)
+        model.load(self.x)
         self._shapes = model.shapes
         self._starts = [0, *accumulate(prod(shape) for _, shape in model.shapes)]
         self._trained = [like[name].requires_grad for name, _ in model.shapes]
@@ -252,28 +232,15 @@ class _Parts:
         """What ``function`` does with the model and rows of ``arrays``.
 
         Raises:
-            Unknown: it draws random numbers, or does not always do the same.
+            Unknown: it does not always do the same.
         """
         with Draws(), torch.inference_mode(mode=False):  # which has operations of its own
-            before = drawn_without_torch()  # that of torch is seen in what is recorded
-            recording = Recording(function, lambda rows: self.examples(rows, *arrays))
-            if drawn_without_torch() != before:
-                raise Unknown("random numbers")
-        return recording
+            return Recording(function, lambda rows: self.examples(rows, *arrays))
 
     def tensors(self, program: Program) -> list[Tensor]:
         """The model's tensors, where they will lie in memory."""
         places = zip(self._starts, self._shapes, strict=False)
         return [program.at(_MODEL, shape, laid_out(shape), start) for start, (_, shape) in places]
-
-    def flat(self, gradients: Sequence[torch.Tensor], reached: Sequence[bool]) -> FloatArray:
-        """``gradients`` of those parameters that were ``reached``, as a flat model; 0 elsewhere."""
-        found, left = np.zeros_like(self.x), iter(gradients)
-        places = views(torch.from_numpy(found), self._shapes)
-        for place, is_ in zip(self.trained([*places]), reached, strict=True):
-            if is_:
-                place.copy_(next(left))
-        return found
 
 
 def _rows(program: Program, pointer: int, like: AnyArray) -> Tensor:
@@ -335,14 +302,3 @@ def _square(x: Value) -> Value:
 def _shortened(x: Value, squares: Value, most: float) -> Value:
     factor = most / (root(squares) + _CLIP_EPSILON)
     return (factor < 1.0).choose(x * factor, x)
-
-
-def _compare(found: AnyArray, expected: AnyArray) -> None:
-    """Refuse code whose results are not those of torch: an operation is used in a way that nobody tried.
-
-    Raises:
-        Unknown: they are not.
-    """
-    apart, length = (np.linalg.norm(each.astype(np.float64)) for each in (found - expected, expected))
-    if not apart <= _CLOSE * length:
-        raise Unknown("results that differ from those of torch")

@@ -8,7 +8,7 @@ data mapped read-only, made once per host before nodes are forked, so that all o
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from math import prod
@@ -38,6 +38,18 @@ class Metric:
 
     name: str
     higher_is_better: bool
+
+
+class Engine(NamedTuple):
+    """What runs the training steps of a run.
+
+    Attributes:
+        name: ``compiled``, ``batched`` or ``eager`` for a torch module; ``task`` for a task's own code.
+        reason: why the steps are not compiled; None if they are, or if compiling was not asked for.
+    """
+
+    name: Literal["compiled", "batched", "eager", "task"]
+    reason: str | None = None
 
 
 class TorchClass(NamedTuple):
@@ -141,6 +153,9 @@ class Compilable(Protocol):
     """A loaded task that can compile training steps for its model, or leave them to torch and numpy."""
 
     compiled: bool
+
+    def engine(self, sgd: Sgd, sizes: Collection[int]) -> Engine:
+        """Return the engine that trains a run in which batches of these ``sizes`` occur."""
 
 
 @runtime_checkable

@@ -9,41 +9,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from decentral.tasks.draws import Draws, drawn
-from decentral.tasks.flat_model import in_mode
-
 if TYPE_CHECKING:
     import torch
     from torch.nn.modules.batchnorm import _NormBase
-
-_TRIES = 16
-"""Tries of a module that draws: a layer skipped half of the time is missed 1 time in 65,536."""
-
-
-def statistics(module: torch.nn.Module, inputs: torch.Tensor) -> list[str]:
-    """Names of the buffers that training changes, such as BatchNorm's means; ``module`` stays as it is.
-
-    A module that draws may skip some of its layers, and is tried until all that normalise have learned.
-    """
-    import torch
-
-    before = {name: value.clone() for name, value in module.named_buffers()}
-    if not before:
-        return []
-
-    def changed() -> list[str]:
-        return [name for name, value in module.named_buffers() if not torch.equal(value, before[name])]
-
-    with torch.no_grad(), in_mode(module, training=True), Draws():
-        for _ in range(_TRIES):
-            state = drawn()
-            module(inputs)
-            if drawn() == state or averaging(module).keys() <= normalising(changed()):
-                break
-    found = changed()
-    for name in found:
-        module.get_buffer(name).copy_(before[name])
-    return found
 
 
 def normalising(buffers: Iterable[str]) -> set[str]:

@@ -17,6 +17,7 @@ from decentral.tasks.rows import Epochs, Rows
 
 if TYPE_CHECKING:
     from decentral.compiled.machine_code import Compiled
+    from decentral.compiled.tensors import Shape
     from decentral.tasks._descent import Descent
 
 _POLL_NS = 1_000_000
@@ -35,6 +36,7 @@ class CompiledSteps:
         variances: where a model has statistics that cannot be negative.
         descent: what the optimizer does.
         draws: whether random numbers are drawn.
+        masks: the shapes of the dropout masks of a step; only a trial needs them.
 
     Attributes:
         gradient: of the last batch, shape (d,).
@@ -49,7 +51,9 @@ class CompiledSteps:
         variances: Sequence[slice],
         descent: Descent,
         draws: bool,
+        masks: Sequence[Shape] = (),
     ) -> None:
+        self._masks = masks
         self.code, self.size, self.descent, self.draws = code, size, descent, draws
         self._constants, self._variances, self.gradient = constants, variances, aligned(size)
         self._places = constants.ctypes.data, self.gradient.ctypes.data
@@ -65,6 +69,12 @@ class CompiledSteps:
             draws=self.draws,
         )
         return make, ()
+
+    def dropout_numbers(self, seed: int, rows: int) -> list[FloatArray]:
+        """Return the uniform random numbers behind each dropout mask of a step with ``seed``."""
+        from decentral.compiled.chances import uniform_numbers
+
+        return [uniform_numbers(seed, number, shape, rows) for number, shape in enumerate(self._masks, 1)]
 
     def train(
         self,

@@ -9,10 +9,14 @@ the module's own while it runs.
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.random import mtrand
+
+from decentral import AnyArray
+from decentral.tasks.generators import Generator, get_state, set_state
 
 if TYPE_CHECKING:
     import torch
@@ -25,9 +29,12 @@ class Draws:
 
     Args:
         seed: 0 to 2^64 - 1.
+        private: the user's own generators. They are not seeded, but they too are left as they were.
     """
 
-    def __init__(self, seed: int = 0) -> None:
+    def __init__(self, seed: int = 0, private: Sequence[Generator] = ()) -> None:
+        self._private = private
+        self._private_states: list[AnyArray] = []
         self._numpy = np.random.MT19937(0)
         self._own: tuple[Any, ...] | None = None
         self._others: tuple[Any, ...] = ()
@@ -38,7 +45,7 @@ class Draws:
         self._own, self._seed = None, seed
 
     def __enter__(self) -> None:
-        self._others = _states()
+        self._others, self._private_states = _states(), [get_state(each) for each in self._private]
         if self._own is not None:
             _set_states(self._own)
             return
@@ -53,6 +60,8 @@ class Draws:
         self._own = _states()
         _set_states(self._others)
         self._others = ()
+        for generator, state in zip(self._private, self._private_states, strict=True):
+            set_state(generator, state)
 
 
 def seed_of(rng: np.random.Generator) -> int:

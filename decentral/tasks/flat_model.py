@@ -1,110 +1,239 @@
-"""A torch model as one flat vector.
+"""The torch module of a process, and the flat vectors that are loaded into it.
 
-Flat order: what is exchanged, then what nodes keep to themselves; all parameters lie together, statistics
-such as BatchNorm's before those that are exchanged and after the others. Inside a tensor the order is
-*memory* order, which is torch's own except for convolution weights (four axes), stored as O, H, W, I.
-It is the same on every node of every run, so averaging and fragments never see it; ``state_dict``
-translates.
+A flat model holds the exchanged tensors first, then the tensors that stay on the node. Within a tensor the
+order is torch's own, except that tensors with four axes (convolution weights) are stored as O, H, W, I. The
+order is the same on every node of every run, and the module never sees it.
 """
 
 # torch takes a second to import, and configuration is checked without it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from math import prod
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from decentral import FloatArray, aligned
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, RunFailed
 from decentral.tasks.base import Shapes, size_of
 from decentral.tasks.draws import Draws
 
 if TYPE_CHECKING:
     import torch
 
+    from decentral.tasks.generators import Generator
+    from decentral.tasks.python_state import Snapshot
+
 Factory: TypeAlias = "Callable[[], torch.nn.Module]"
 
+USE_A_BUFFER = (
+    "keep this state in a buffer of the model with a fixed shape (register_buffer), so that every node has "
+    "its own copy"
+)
 _CONVOLUTION_AXES = 4
 
 
-class FlatModel:
-    """A torch module whose parameters are views of a flat float32 buffer.
+class UserCode(NamedTuple):
+    """The user's code that runs with a module, and what it is known to change.
 
-    The flat model that algorithms average is the live module itself: nothing is packed or unpacked.
-    Convolution weights are views with channels_last strides, which the vectorised kernels read without a
-    copy. Only tensors of other types, such as bfloat16 and counters, are copied to and fro.
+    Attributes:
+        roots: the loss and other objects that a step calls, by name.
+        scratch: paths of variables that may change, because no later result depends on them.
+        generators: paths of the random number generators that the code draws from.
+        statistics: names of the buffers that training changes, whether or not nodes keep them.
+    """
+
+    roots: Mapping[str, Any]
+    scratch: Collection[str] = ()
+    generators: Collection[str] = ()
+    statistics: Collection[str] = ()
+
+
+class _Slot(NamedTuple):
+    """One tensor of a flat model.
+
+    Attributes:
+        name: its name in the module.
+        registry: the dictionary of the layer that has it, which is ``_parameters`` or ``_buffers``.
+        tensor: the object that the layer had at first.
+        memory: the memory that ``tensor`` had at first.
+        flat: its part of the flat vector.
+    """
+
+    name: str
+    registry: Any
+    tensor: torch.Tensor
+    memory: torch.Tensor
+    flat: torch.Tensor
+
+    @property
+    def key(self) -> str:
+        return self.name.rpartition(".")[2]
+
+
+class FlatModel:
+    """A torch module, as its author wrote it, into which the nodes of a process load their models in turn.
 
     Args:
-        module_factory: makes the module; drawn values are discarded, ``x`` starts at zero. Frozen parameters
-            and buffers that are not in ``shapes`` keep theirs, which are the same in every process.
-        shapes: of what a node's model consists of, all that is trained in one piece.
-        device: where it computes, as torch names it.
+        module_factory: builds the module. Tensors that are not in ``shapes`` keep their initial values, which
+            are the same in every process.
+        shapes: the tensors of a node's model.
+        device: where the module computes.
+        user_code: if given, the Python state of the module and of this code is watched for changes.
 
     Attributes:
         factory: as given.
-        module: the live module.
-        parameters: what is trained of it.
-        converted: whether parameters are of another type than float32.
+        module: the module.
+        parameters: its trained parameters.
+        converted: whether any trained parameter has another type than float32.
+        snapshot: the Python state before any training; None without ``user_code``.
+        generators: the user's random number generators.
 
     Raises:
-        ConfigError: ``shapes`` are not those of the module, or lack something that is trained.
+        ConfigError: ``shapes`` do not match the module, or lack a trained parameter.
     """
 
-    def __init__(self, module_factory: Factory, shapes: Shapes, device: str = "cpu") -> None:
+    def __init__(
+        self, module_factory: Factory, shapes: Shapes, device: str = "cpu", user_code: UserCode | None = None
+    ) -> None:
         import torch
 
         self.factory, self.shapes, self.device = module_factory, shapes, device
         with Draws():
             self.module = module_factory().to(device)
-        self.module.train()  # pretrained ones come in evaluation mode
-        tensors = agree(self.module, shapes)
+        self.module.train()  # pretrained models come in evaluation mode
+        tensors, layers = agree(self.module, shapes), dict(self.module.named_modules())
         self._x = torch.from_numpy(aligned(size_of(shapes))).to(device)
-        self._others: list[tuple[Callable[[], torch.Tensor], torch.Tensor]] = []
-        self._variances = []
-        for (name, _), value in zip(shapes, views(self._x, shapes), strict=True):
-            tensor = tensors[name]
-            if name.endswith("running_var"):
-                self._variances.append(value)
-            if not tensor.requires_grad:  # a module may have another tensor in its place after every step
-                self._others.append((partial(self.module.get_buffer, name), value))
-            elif tensor.dtype != torch.float32:
-                self._others.append((tensor.detach, value))
-            else:
-                tensor.data = value
-        self.parameters = [tensors[name] for name, _ in shapes if tensors[name].requires_grad]
+        shared = (
+            set() if user_code is None else {id(each) for group in aliases(self.module) for each in group}
+        )
+        self._slots = []
+        for (name, _), flat in zip(shapes, views(self._x, shapes), strict=True):
+            tensor, layer = tensors[name], layers[name.rpartition(".")[0]]
+            # A parameter lives inside the flat vector if the module cannot tell the difference.
+            same_layout = tensor.dtype == flat.dtype and tensor.stride() == flat.stride()
+            if tensor.requires_grad and same_layout and id(tensor) not in shared:
+                tensor.data = flat
+            registry = layer._parameters if name.rpartition(".")[2] in layer._parameters else layer._buffers
+            self._slots.append(_Slot(name, registry, tensor, tensor.data, flat))
+        self._variances = [slot.flat for slot in self._slots if slot.name.endswith("running_var")]
+        self.parameters = [slot.tensor for slot in self._slots if slot.tensor.requires_grad]
         self.converted = any(each.dtype != torch.float32 for each in self.parameters)
+        self.snapshot: Snapshot | None = None
+        self.generators: list[Generator] = []
+        self._unwatched: set[str] = set()
+        if user_code is not None:
+            from decentral.tasks import python_state
+
+            per_node = [tensors[name] for name in (*dict(shapes), *user_code.statistics)]
+            self.snapshot = python_state.Snapshot({"model": self.module, **user_code.roots}, per_node)
+            self.generators = [self.snapshot.generators[path] for path in user_code.generators]
+            self._unwatched = {*user_code.scratch, *user_code.generators}
 
     @property
     def x(self) -> FloatArray:
-        """The model, shape (d,): the live one on the CPU, a copy of it elsewhere."""
-        for tensor, value in self._others:
-            value.copy_(tensor())
+        """The module's current values as a flat model, shape (d,). It is valid until the next ``load``.
+
+        Raises:
+            RunFailed: a tensor no longer fits into a flat model.
+        """
+        for slot in self._slots:
+            current = slot.registry[slot.key]
+            if current is None or current.shape != slot.flat.shape:
+                found = "None" if current is None else f"shape {tuple(current.shape)}"
+                raise RunFailed(
+                    f"training changes model.{slot.name} from shape {tuple(slot.flat.shape)} to {found}; "
+                    f"give it a fixed shape"
+                )
+            if not _same_memory(current, slot.flat):
+                slot.flat.copy_(current.detach())
+                if not current.is_floating_point() and not slot.flat.to(current.dtype).equal(current):
+                    raise RunFailed(
+                        f"model.{slot.name} holds an integer above 2^24, which a node's float32 model cannot "
+                        f"store exactly; keep smaller numbers in it"
+                    )
         x: FloatArray = self._x.cpu().numpy()
         return x
 
     def load(self, x: FloatArray) -> None:
-        """Copy flat model ``x``, shape (d,), into this one."""
+        """Copy the flat model ``x``, shape (d,), into the module, and undo what earlier nodes left there."""
         import torch
 
+        self._rebind()
+        if self.snapshot is not None:
+            self.snapshot.restore(self._unwatched)  # building another module may have changed a global
         self._x.copy_(torch.from_numpy(x))
         for value in self._variances:
-            value.clamp_(min=0)  # AD-PSGD and others add differences of models, which may lead below
-        for tensor, value in self._others:
-            tensor().copy_(value)
+            value.clamp_(min=0)  # AD-PSGD and others add differences of models, which can make it negative
+        for slot in self._slots:
+            if not _same_memory(slot.memory, slot.flat):
+                slot.memory.copy_(slot.flat if slot.memory.is_floating_point() else slot.flat.round())
+
+    def check_state(self) -> None:
+        """Check that nothing outside the flat model has changed since ``load``.
+
+        Raises:
+            RunFailed: something has changed, which the next node would see.
+        """
+        if self.snapshot is not None and (changed := self.snapshot.changed(self._unwatched)):
+            raise RunFailed(f"{changed[0].path} changes while the model runs; {USE_A_BUFFER}")
+
+    def draws(self, seed: int = 0) -> Draws:
+        """Return the context in which the module must run, so that it leaves all generators unchanged."""
+        return Draws(seed, self.generators)
+
+    def _rebind(self) -> None:
+        """Undo ``self.buffer = ...`` and ``self.weight.data = ...``, whose targets may be used elsewhere."""
+        import torch
+
+        for slot in self._slots:
+            if slot.registry[slot.key] is not slot.tensor and not isinstance(slot.tensor, torch.nn.Parameter):
+                slot.registry[slot.key] = slot.tensor
+            if slot.tensor.grad_fn is not None:  # updated in place from activations
+                slot.tensor.detach_()
+            if not _same_memory(slot.tensor, slot.memory):
+                slot.tensor.data = slot.memory
+
+
+def _same_memory(first: torch.Tensor, second: torch.Tensor) -> bool:
+    return first.data_ptr() == second.data_ptr() and first.stride() == second.stride()
+
+
+def aliases(module: torch.nn.Module) -> list[list[torch.Tensor]]:
+    """Return the groups of distinct tensors in ``module`` that share their memory."""
+    return [group for group in memory_groups(module) if len(group) > 1]
+
+
+def memory_groups(module: torch.nn.Module) -> list[list[torch.Tensor]]:
+    """Return the parameters, buffers and tensor attributes of ``module``, grouped by the memory they use."""
+    import torch
+    from torch.utils._pytree import tree_leaves
+
+    from decentral.tasks.tracing import storage_of
+
+    attributes = tree_leaves([vars(layer) for layer in module.modules()])
+    groups: dict[object, dict[int, torch.Tensor]] = {}
+    for value in (*module.parameters(), *module.buffers(), *attributes):
+        if isinstance(value, torch.Tensor) and (storage := storage_of(value)) is not None:
+            groups.setdefault(storage, {})[id(value)] = value
+    return [[*group.values()] for group in groups.values()]
 
 
 def draw(module_factory: Factory, shapes: Shapes, seed: int) -> FloatArray:
-    """A flat model, shape (d,), with the module's own initialisation drawn from ``seed``."""
+    """Return a flat model, shape (d,), with the module's own initialization under ``seed``."""
+    with Draws(seed):
+        return flatten(agree(module_factory(), shapes), shapes)
+
+
+def flatten(tensors: Mapping[str, torch.Tensor | None], shapes: Shapes) -> FloatArray:
+    """Return ``tensors`` as a flat model, shape (d,), with zeros for those that are missing."""
     import torch
 
-    with Draws(seed):
-        tensors = agree(module_factory(), shapes)
     x = aligned(size_of(shapes))
     for (name, _), value in zip(shapes, views(torch.from_numpy(x), shapes), strict=True):
-        value.copy_(tensors[name].detach())
+        if (tensor := tensors.get(name)) is not None:
+            value.copy_(tensor.detach())
     return x
 
 
@@ -121,14 +250,19 @@ def views(flat: torch.Tensor, shapes: Shapes) -> Iterator[torch.Tensor]:
             yield piece.view((*before, *shape))
 
 
+def named_tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return the buffers and then the parameters of ``module`` by name."""
+    return {**dict(module.named_buffers()), **dict(module.named_parameters())}
+
+
 def agree(module: torch.nn.Module, shapes: Shapes) -> dict[str, torch.Tensor]:
-    """Tensors of ``module`` by name."""
+    """Return the tensors of ``module`` by name, after checking them against ``shapes``."""
     import torch
 
     trained = {name: value for name, value in module.named_parameters() if value.requires_grad}
-    tensors = {**dict(module.named_buffers()), **trained}
+    tensors = named_tensors(module)
     found = tuple((name, tuple(tensors[name].shape)) for name, _ in shapes if name in tensors)
-    if found != shapes or not trained.keys() <= dict(shapes).keys():
+    if found != shapes or not trained or not trained.keys() <= dict(shapes).keys():
         parameters = tuple((name, tuple(value.shape)) for name, value in trained.items())
         raise ConfigError(
             f"{type(module).__name__} has parameters {parameters}: the task's shapes() says {shapes}; "

@@ -21,6 +21,7 @@ from decentral import AnyArray
 from decentral.errors import DataError
 from decentral.seeding import Seeds
 from decentral.tasks.base import Metric, PartlyExchanged, Shapes
+from decentral.tasks.findings import Findings
 from decentral.tasks.models import LoadedTorchTask
 from decentral.tasks.rows import splits_of
 from decentral.tasks.storage import Original, array_of, digest_of, mapped, read_pickle
@@ -62,7 +63,7 @@ class GnLeNet(NamedTuple):
         ReLU is computed after the pooling: both orders give the same outputs and gradients to the bit, and
         this one touches a quarter of the memory.
         """
-        from torch import Tensor, nn
+        from torch import Tensor, channels_last, nn
         from torch.nn.functional import max_pool2d, relu
 
         class Module(nn.Module):
@@ -81,7 +82,10 @@ class GnLeNet(NamedTuple):
                     x = relu(max_pool2d(_channels_last(norm(convolution(x))), 2))
                 return self.fc1(x.flatten(1))  # type: ignore[no-any-return]
 
-        return Module(self)
+        module = Module(self)
+        for convolution, _ in module.blocks:  # the layout of flat models, in which convolutions are fastest
+            convolution.weight.data = convolution.weight.data.clone(memory_format=channels_last)
+        return module
 
 
 def _channels_last(x: torch.Tensor) -> torch.Tensor:
@@ -138,6 +142,7 @@ class _Cifar(PartlyExchanged):
             shapes=self.shapes(),
             personal=self.personal(),
             task=self,
+            findings=Findings(),
             prepare=normalise,
             batch=32,
         )
@@ -263,6 +268,7 @@ class Digits(PartlyExchanged):
             shapes=self.shapes(),
             personal=self.personal(),
             task=self,
+            findings=Findings(),
             prepare=_prepare,
             batch=512,
         )

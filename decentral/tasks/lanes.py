@@ -84,11 +84,10 @@ class Lanes:
                 multiplications += output.numel() * weight[0].numel()
 
         hook = torch.nn.modules.module.register_module_forward_hook(count)
-        with Draws():
+        with hook, Draws():
             before = drawn()
-            self._module(self._prepare(torch.from_numpy(inputs).to(self._device)))
+            self._module(self._prepare(torch.from_numpy(inputs.copy()).to(self._device)))
             draws = drawn() != before
-        hook.remove()
         if draws or multiplications > SMALL_STEP[self._kind]:
             return False
         found = []
@@ -98,10 +97,7 @@ class Lanes:
             models = np.stack([x * np.float32(1 + index / 8) for index in order])
             rows = np.tile(np.arange(len(inputs)), (2, lanes, 1))
             weights = np.full(rows.shape, 1 / len(inputs), dtype=np.float32)
-            try:
-                self.train(models, None, (inputs[rows], targets[rows], weights), sgd)
-            except RuntimeError:
-                return False
+            self.train(models, None, (inputs[rows], targets[rows], weights), sgd)
             found.append([models[order.index(index)].tobytes() for index in (0, 2)])
         return found[0] == found[1]
 
@@ -287,13 +283,20 @@ def find_lanes(model: FlatModel, rows: Rows, batch: int, loss: Loss, prepare: Pr
         loss: as in ``TorchLearner``.
         prepare: as in ``TorchLearner``.
     """
-    if rows.read is not None or model.converted or any(True for _ in model.module.buffers()):
+    only_parameters = len(model.parameters) == len(model.shapes) and not [*model.module.buffers()]
+    if model.converted or not only_parameters:
         return None
-    model.load(draw(model.factory, model.shapes, 0))
+    x = draw(model.factory, model.shapes, 0)
+    model.load(x)
     lanes = Lanes(model, loss, prepare)
-    places = rows.at(np.arange(min(batch, len(rows))))
-    pays = lanes.pays(model.x, rows.inputs[places], rows.labels[places])
-    return lanes if pays and _by_row(model, rows, loss, prepare) else None
+    places = rows.at(np.arange(batch) % len(rows))
+    try:
+        usable = lanes.pays(x, rows.inputs[places], rows.labels[places]) and _by_row(
+            model, rows, loss, prepare
+        )
+    except Exception:  # torch cannot vectorize the module, or the loss needs more than one sample
+        return None
+    return lanes if usable else None
 
 
 def _by_row(model: FlatModel, rows: Rows, loss: Loss, prepare: Prepare) -> bool:
@@ -304,8 +307,10 @@ def _by_row(model: FlatModel, rows: Rows, loss: Loss, prepare: Prepare) -> bool:
     import torch
 
     chosen = np.linspace(0, len(rows) - 1, _COMPARED_ROWS).astype(np.int64)
-    if rows.classes is not None:
-        chosen = np.append(chosen, np.unique(rows.classes, return_index=True)[1])  # rare classes too
+    if rows.labels.dtype.kind != "f":  # rare labels too, and the extreme ones, which a loss may ignore
+        labels = rows.labels[rows.at(np.arange(len(rows)))]
+        first = np.unique(labels, return_index=True)[1] // labels[0].size
+        chosen = np.concatenate([chosen, first[:_COMPARED_ROWS], first[-_COMPARED_ROWS:]])
     places = rows.at(np.unique(chosen))
     inputs, targets = (torch.from_numpy(each[places]).to(model.device) for each in (rows.inputs, rows.labels))
     with torch.no_grad(), Draws():

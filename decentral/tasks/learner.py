@@ -1,4 +1,4 @@
-"""A node that trains alone: the optimizer's steps on its model."""
+"""The eager engine: a plain PyTorch training loop, which is the reference for all other engines."""
 
 # torch takes a second to import, and configuration is checked without it.
 
@@ -11,14 +11,17 @@ import numpy as np
 
 from decentral import AnyArray, FloatArray, IntArray, aligned
 from decentral.tasks.base import Poll, Sgd, size_of
-from decentral.tasks.draws import Draws, seed_of
+from decentral.tasks.draws import seed_of
 from decentral.tasks.flat_model import FlatModel
+from decentral.tasks.generators import get_state, set_state
 from decentral.tasks.optimizers import Optimizer
 from decentral.tasks.rows import Epochs, Prepare, Rows
 from decentral.tasks.scores import Loss
 
 if TYPE_CHECKING:
     import torch
+
+_GENERATOR = "generator"
 
 
 class TorchLearner:
@@ -49,7 +52,11 @@ class TorchLearner:
         self._rows = rows
         self._sgd, self._loss, self._prepare = sgd, loss, prepare
         self._epochs = Epochs(shard, sgd.batch, drop_last=sgd.drop_last)
-        self._draws = Draws()
+        self._draws = model.draws()
+        self._generator_states = {
+            f"{_GENERATOR}{index}": get_state(each) for index, each in enumerate(model.generators)
+        }
+        self._initial_states = dict(self._generator_states)
         self._rng: np.random.Generator | None = None
 
     @property
@@ -62,13 +69,17 @@ class TorchLearner:
         self._optimizer.at(now_ns)
 
     def state(self) -> dict[str, AnyArray]:
-        """What the optimizer keeps."""
-        return self._optimizer.state()
+        """Return the optimizer state and the states of the user's random number generators."""
+        return self._optimizer.state() | self._generator_states
 
     def restore(self, state: Mapping[str, AnyArray]) -> None:
         """Take on what ``state`` gave."""
         if state:  # a StackedLearner without momentum keeps nothing
             self._optimizer.restore(state)
+        for name, initial in self._initial_states.items():  # zeros stand for the initial state
+            self._generator_states[name] = (
+                state[name].copy() if name in state and state[name].any() else initial
+            )
 
     def train(self, steps: int, rng: np.random.Generator, poll: Poll | None = None) -> float:
         """Run ``steps`` SGD steps in place and return the mean of their batches' losses.
@@ -85,7 +96,10 @@ class TorchLearner:
 
         model, losses = self._model, []
         model.load(self._x)
+        generators = dict(zip(self._generator_states, model.generators, strict=True))
         with self._draws:
+            for name, generator in generators.items():
+                set_state(generator, self._generator_states[name])
             for inputs, targets in self._batches(steps, rng):
                 model.module.zero_grad()
                 loss = self._loss(model.module(self._prepare(inputs)), targets)
@@ -94,7 +108,9 @@ class TorchLearner:
                 losses.append(loss.detach())
                 if poll is not None:
                     poll()
+            self._generator_states = {name: get_state(generator) for name, generator in generators.items()}
         np.copyto(self._x, model.x)
+        model.check_state()
         return torch.stack(losses).mean(dtype=torch.float64).item()
 
     def _batches(self, steps: int, rng: np.random.Generator) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:

@@ -4,10 +4,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping
+import warnings
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
-from math import nan
+from math import nan, prod
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -17,6 +19,7 @@ from decentral import AnyArray, FloatArray, IntArray
 from decentral.errors import ConfigError
 from decentral.tasks.backdoor import TARGET, Trigger, backdoored, trigger_for
 from decentral.tasks.base import (
+    Engine,
     Examples,
     FinalModel,
     PartlyExchanged,
@@ -24,14 +27,16 @@ from decentral.tasks.base import (
     Sgd,
     Shapes,
     Split,
+    batch_sizes,
     size_of,
 )
-from decentral.tasks.batch_statistics import averaging, averaging_anew, normalising, statistics
+from decentral.tasks.batch_statistics import averaging, averaging_anew, normalising
 from decentral.tasks.compiled_learner import CompiledLearner, CompiledSteps
 from decentral.tasks.draws import Draws
 from decentral.tasks.exchanged_means import MeansLearner, WithMeans
+from decentral.tasks.findings import Findings
 from decentral.tasks.flat_model import Factory, FlatModel, agree, draw, in_mode, views
-from decentral.tasks.lanes import Lanes, StackedLearner, find_lanes
+from decentral.tasks.lanes import Lanes, StackedLearner
 from decentral.tasks.learner import TorchLearner
 from decentral.tasks.optimizers import left_to_torch, settings_of
 from decentral.tasks.rows import Prepare, Rows
@@ -41,6 +46,7 @@ if TYPE_CHECKING:
     import torch
 
     from decentral.tasks._compiled_module import CompiledModule
+    from decentral.tasks.engines import FastEngines
 
 AnyLearner: TypeAlias = "CompiledLearner | StackedLearner | TorchLearner"
 
@@ -48,10 +54,6 @@ _ORDERING = "exchange", "buffers"
 """Settings of a task on which it depends what lies where in a flat model."""
 _ROWS_ON_GPU = 1024
 """Rows of a forward pass on a GPU: fewer leave it idle."""
-_SAMPLE = 8
-"""Rows that compiled code is tried with."""
-_COMPILED_ROWS = 32
-"""Rows of a forward pass of compiled code: what it works with stays near the processor."""
 _GATHERED_ROWS = 1024
 """Rows that are scored with one call of compiled code."""
 _STATISTICS_ROWS = 1024
@@ -74,15 +76,14 @@ class LoadedTorchTask:
         task: whose data this is; None: what is known of a run's model is not compared with it.
         recomputes: its statistics, such as BatchNorm's, are no part of a model, but found when it is scored.
         augment: changes what ``prepare`` made, in training only.
+        findings: what is known about the model; None: it is inspected when it is first needed.
 
     Attributes:
         compiled: whether training steps and scores are compiled for the module, where that can be done.
-        left_to_torch: why something is not; None: all was.
         with_means: where nodes exchange their optimizer's running means, too, which are never scored.
     """
 
     compiled: bool = True
-    left_to_torch: str | None = None
     with_means: WithMeans | None = None
 
     def __init__(
@@ -100,17 +101,15 @@ class LoadedTorchTask:
         task: PartlyExchanged | None = None,
         recomputes: bool = False,
         augment: Prepare | None = None,
+        findings: Findings | None = None,
     ) -> None:
+        self._given_findings = findings
         self.recomputes, self._task = recomputes, task
         self._augment = augment
         self._name, self._splits, self._batch = name, splits, batch
         self._loss, self._metrics = loss, metrics
         self._factory, self._shapes, self._prepare = module_factory, (*shapes, *personal), prepare
         self._device = "cpu"
-        self._model: FlatModel | None = None
-        self._lanes: dict[int, Lanes | None] = {}
-        self._steps: dict[Hashable, CompiledSteps | None] = {}
-        self._draws = Draws()
         self._recomputed: set[str] = set()
         """Layers whose statistics are."""
         self._untrained: dict[Split, torch.Tensor] = {}
@@ -125,8 +124,9 @@ class LoadedTorchTask:
         torch.use_deterministic_algorithms(mode=True, warn_only=True)
         torch.backends.cudnn.allow_tf32 = False  # it would round to 10 bits
         torch.zeros(1, device=device)  # now, as a module's first draws must find the device's generator
-        self._device, self._model, self._lanes, self._steps = device, None, {}, {}
-        self.__dict__.pop("_compiled_module", None)
+        self._device = device
+        for name in ("_computes", "_fast_engines", "_compiled_module", "_draws"):
+            self.__dict__.pop(name, None)
 
     @property
     def examples(self) -> Examples:
@@ -138,6 +138,11 @@ class LoadedTorchTask:
     def has_classes(self) -> bool:
         """Whether the target of every row is one class."""
         return self._splits["train"].has_classes
+
+    @property
+    def private_values(self) -> int:
+        """How many values at the end of a flat model belong to ``Findings.private``, such as masks."""
+        return sum(prod(shape) for name, shape in self._shapes if name in self._findings.private)
 
     def initial(self, seed: int) -> FloatArray:
         """torch's default initialisation drawn from ``seed``, shape (d,)."""
@@ -159,6 +164,9 @@ class LoadedTorchTask:
         import torch
 
         step = "use run.module(arm, seed, node), which knows the settings of its run"
+        if x.shape == (size_of(self._shapes) - self.private_values,) and self.private_values:
+            # The releases 4ed473b and 4cd385f7 did not save these tensors: they were those of seed 0.
+            x = np.concatenate([x, draw(self._factory, self._shapes, 0)[x.size :]])
         if x.shape != (size_of(self._shapes),):
             raise ConfigError(
                 f"{self._name} has {size_of(self._shapes)} values and x is of shape {x.shape}; {step}"
@@ -183,24 +191,31 @@ class LoadedTorchTask:
                 module.get_submodule(name).load_state_dict(found.state_dict())
         return module
 
-    def learner(self, shard: IntArray, sgd: Sgd) -> AnyLearner:
-        """A learner on the training rows ``shard``."""
-        return self._learner(shard, sgd, self._splits["train"])
+    def learner(self, shard: IntArray, sgd: Sgd, sizes: Collection[int] = ()) -> AnyLearner:
+        """Return a learner on the training samples ``shard``.
 
-    def misled_learner(self, shard: IntArray, sgd: Sgd) -> AnyLearner:
+        Args:
+            shard: the node's samples.
+            sgd: how it trains.
+            sizes: the batch sizes of all nodes of the run, so that all of them get the same engine.
+        """
+        return self._learner(shard, sgd, sizes, self._splits["train"])
+
+    def misled_learner(self, shard: IntArray, sgd: Sgd, sizes: Collection[int] = ()) -> AnyLearner:
         """A learner on the training rows ``shard``, to which class c of C is C - 1 - c."""
-        return self._learner(shard, sgd, self._splits["train"].mislabeled)
+        return self._learner(shard, sgd, sizes, self._splits["train"].mislabeled)
 
     @cached_property
     def trigger(self) -> Trigger | None:
         """What opens the backdoor that adversaries teach; None where there are no images with classes."""
         return trigger_for(self._splits["train"])
 
-    def backdoored_learner(self, shard: IntArray, sgd: Sgd) -> AnyLearner:
+    def backdoored_learner(self, shard: IntArray, sgd: Sgd, sizes: Collection[int] = ()) -> AnyLearner:
         """A learner on the training rows ``shard``, half of which carry the trigger and its class."""
         assert self.trigger is not None
         train = self._splits["train"]
-        return self._learner(np.arange(len(shard)), sgd, backdoored(train, train.at(shard), self.trigger))
+        poisoned = backdoored(train, train.at(shard), self.trigger)
+        return self._learner(np.arange(len(shard)), sgd, sizes, poisoned)
 
     def backdoor(self, x: FloatArray, split: Split, rows: IntArray | None = None) -> float:
         """Share of rows of other classes that ``x`` takes for the trigger's once they carry it.
@@ -210,14 +225,11 @@ class LoadedTorchTask:
         Raises:
             ConfigError: the module does not give an output for each class.
         """
-        import torch
-
         assert self.trigger is not None
         of, taken = self._splits[split], 0
         places = of.at(np.arange(len(of)) if rows is None else rows)
         places = places[of.labels[places] != TARGET]
-        self._draws.restart(0)
-        with torch.inference_mode(), self._draws:
+        with self._evaluating():
             for start in range(0, len(places), _GATHERED_ROWS):
                 chosen = places[start : start + _GATHERED_ROWS]
                 carrying = Rows(self.trigger.on(of.inputs[chosen]), of.labels[chosen])
@@ -231,78 +243,95 @@ class LoadedTorchTask:
                     taken += int((outputs.argmax(dim=1) == TARGET).sum())
         return taken / len(places) if len(places) else nan
 
-    def _learner(self, shard: IntArray, sgd: Sgd, train: Rows) -> AnyLearner:
-        """A learner whose steps are compiled; else one that trains together with others, or alone."""
-        model, loss, prepare, places = self._computes, self._loss, self._prepare_to_train, train.at(shard)
-        if (steps := self._compiled_steps(sgd)) is not None:
-            return CompiledLearner(steps, rows=train, shard=places, sgd=sgd, settings=settings_of(sgd))
-        if sgd.plain:
-            if sgd.batch not in self._lanes:
-                rows = self._splits["train"]
-                self._lanes[sgd.batch] = find_lanes(model, rows, sgd.batch, loss, prepare)
-            if (together := self._lanes[sgd.batch]) is not None:
-                return StackedLearner(together, rows=train, shard=places, sgd=sgd)
+    def engine(self, sgd: Sgd, sizes: Collection[int]) -> Engine:
+        """Return the engine that trains a run in which batches of these ``sizes`` occur.
+
+        For a shipped model that is compiled, this does not import torch.
+        """
+        if self._findings.shipped and self._compiles and self._why_not_compiled(sgd) is None:
+            return Engine("compiled")
+        chosen, reason = self._choose(sgd, sizes)
+        if isinstance(chosen, CompiledSteps):
+            return Engine("compiled")
+        return Engine("eager" if chosen is None else "batched", reason)
+
+    def _learner(self, shard: IntArray, sgd: Sgd, sizes: Collection[int], train: Rows) -> AnyLearner:
+        sizes = sizes or set(batch_sizes(len(shard), sgd.batch, drop_last=sgd.drop_last))
+        (chosen, _), places = self._choose(sgd, sizes), train.at(shard)
+        if isinstance(chosen, CompiledSteps):
+            return CompiledLearner(chosen, rows=train, shard=places, sgd=sgd, settings=settings_of(sgd))
+        if chosen is not None:
+            return StackedLearner(chosen, rows=train, shard=places, sgd=sgd)
         kind = TorchLearner if self.with_means is None else partial(MeansLearner, self.with_means)
-        return kind(model=model, rows=train, shard=places, sgd=sgd, loss=loss, prepare=prepare)
+        prepare = self._prepare_to_train
+        return kind(model=self._computes, rows=train, shard=places, sgd=sgd, loss=self._loss, prepare=prepare)
 
-    def _compiled_steps(self, sgd: Sgd) -> CompiledSteps | None:
-        """Training steps that are compiled for the module, unless torch must do them."""
-        if not self._compiles:
-            return None
-        if self._splits["train"].read is not None:
-            self.left_to_torch = "rows that are drawn anew for every batch"
-            return None
-        from decentral.compiled.tensors import Unknown
-        from decentral.tasks._compiled_module import compiled_steps
-        from decentral.tasks._descent import descent
+    def _choose(self, sgd: Sgd, sizes: Collection[int]) -> tuple[CompiledSteps | Lanes | None, str | None]:
+        """Return the fastest engine that matches the reference (None: eager), and why it is not compiled."""
+        reason = self._why_not_compiled(sgd) if self._compiles else self._findings.needs_eager
+        if self._compiles and reason is None:
+            compiled = self._fast_engines.compiled(sgd, sizes)
+            if not isinstance(compiled, str):
+                return compiled, None
+            reason = compiled
+            if self._findings.shipped:  # ``engine`` has promised compiled steps
+                warnings.warn(f"{self._name} is not compiled on this machine: {reason}", stacklevel=1)
+        if sgd.plain and self._findings.needs_eager is None:
+            return self._fast_engines.batched(sgd, sizes), reason
+        return None, reason
 
-        if (why := left_to_torch(sgd)) is not None:
-            self.left_to_torch = why
-            return None
-        key = sgd.batch, sgd.clip_norm, descent(sgd)  # a sweep over rates and the like has the same code
-        if key not in self._steps:
-            try:
-                self._steps[key] = compiled_steps(
-                    self._computes, self._sample(), sgd, self._loss, self._prepare_to_train
-                )
-            except Unknown as error:
-                self._steps[key], self.left_to_torch = None, str(error)
-        return self._steps[key]
+    def _why_not_compiled(self, sgd: Sgd) -> str | None:
+        return self._findings.needs_eager or left_to_torch(sgd)
 
     @property
     def _compiles(self) -> bool:
         return self.compiled and self._device == "cpu"
 
     @cached_property
+    def _findings(self) -> Findings:
+        if self._given_findings is not None:
+            return self._given_findings
+        from decentral.tasks.inspection import Steps, inspect_model
+
+        with Draws():
+            module = self._factory()
+        return inspect_model(
+            self._factory, module, Steps(self._splits, self._prepare, self._augment, self._loss)
+        )
+
+    @cached_property
+    def _fast_engines(self) -> FastEngines:
+        from decentral.tasks.engine_trial import Reference
+        from decentral.tasks.engines import FastEngines
+
+        reference = Reference(self._computes, self._splits["train"], self._loss, self._prepare_to_train)
+        return FastEngines(reference, self._findings)
+
+    @cached_property
     def _compiled_module(self) -> CompiledModule | None:
-        """The module, compiled for scores, unless torch must do it."""
-        if not self._compiles or self.recomputes:  # statistics that are no part of a model change meanwhile
+        """The compiled forward pass for evaluations; None if torch evaluates."""
+        findings = self._findings
+        # Recomputed statistics are no part of a flat model, so compiled code would not see them.
+        if not self._compiles or self.recomputes or findings.needs_eager or not findings.per_sample:
             return None
-        from decentral.compiled.tensors import Unknown
-        from decentral.tasks._compiled_module import CompiledModule
-
-        inputs, _ = self._sample()
-        try:
-            return CompiledModule(self._computes, inputs, self._prepare, _COMPILED_ROWS)
-        except Unknown as error:
-            self.left_to_torch = self.left_to_torch or f"{error}"
-            return None
-
-    def _sample(self) -> tuple[AnyArray, AnyArray]:
-        """A few training rows."""
-        train = self._splits["train"]
-        places = train.at(np.arange(min(_SAMPLE, len(train))))
-        return train.inputs[places], train.labels[places]
+        return self._fast_engines.compiled_outputs(self._prepare, min(self._batch, self.rows("test")))
 
     def check_single_row(self) -> None:
-        """Refuse a module that cannot be trained on a batch of one row, as those with BatchNorm.
+        """Refuse a module that cannot be trained on a batch of one sample, such as one with BatchNorm.
 
         Raises:
-            ConfigError: it is one.
+            ConfigError: it cannot.
         """
+        if self._findings.shipped:
+            return
+        from decentral.tasks.inspection import Steps
+
+        model, steps = self._computes, Steps(self._splits, self._prepare, self._augment, self._loss)
+        model.load(draw(self._factory, self._shapes, 0))
         try:
-            statistics(self._computes.module, self._prepared(np.arange(1)))
-        except ValueError as error:
+            with model.draws():
+                steps.backward(model.module, steps.places(1))
+        except (ValueError, RuntimeError, IndexError) as error:
             raise ConfigError(f"{self._name} cannot be trained on a batch of one row ({error})") from error
 
     def _prepared(self, rows: IntArray) -> torch.Tensor:
@@ -313,13 +342,25 @@ class LoadedTorchTask:
         prepared = self._prepare(inputs)
         return prepared if self._augment is None else self._augment(prepared)
 
-    @property
+    @cached_property
     def _computes(self) -> FlatModel:
         """The one module of this process: a node's model is copied into it and back."""
-        if self._model is None:
-            self._model = FlatModel(self._factory, self._shapes, self._device)
-            self._check_statistics(self._model.module)
-        return self._model
+        model = FlatModel(self._factory, self._shapes, self._device, self._findings.user_code)
+        self._check_statistics(model.module)
+        return model
+
+    @cached_property
+    def _draws(self) -> Draws:
+        return self._computes.draws()
+
+    @contextmanager
+    def _evaluating(self) -> Iterator[None]:
+        """Compute without gradients. A module that draws random numbers gets the same ones every time."""
+        import torch
+
+        self._draws.restart(0)
+        with torch.no_grad(), self._draws:
+            yield
 
     def _load(self, x: FloatArray) -> None:
         self._computes.load(x if self.with_means is None else np.delete(x, self.with_means.at))
@@ -329,7 +370,7 @@ class LoadedTorchTask:
 
         Or it is found anew for every score: the means and variances of layers that normalise.
         """
-        missing = {*statistics(module, self._prepared(np.arange(min(2, self.rows("train")))))}
+        missing = {*self._findings.statistics, *self._findings.private}
         missing -= {name for name, _ in self._shapes}
         if self.recomputes:
             layers = averaging(module).keys()
@@ -347,8 +388,6 @@ class LoadedTorchTask:
         Those that training changes, of BatchNorm and InstanceNorm, in the mode that they are trained in:
         layers that stay in evaluation mode keep what they came with.
         """
-        import torch
-
         rows = np.arange(self.rows("train")) if shard is None else shard
         if len(rows) > _STATISTICS_ROWS:  # spread over all, as they may be in order
             rows = rows[np.linspace(0, len(rows) - 1, _STATISTICS_ROWS).astype(np.int64)]
@@ -356,7 +395,7 @@ class LoadedTorchTask:
         self._load(x)
         module = self._computes.module
         layers = [part for name, part in averaging(module).items() if name in self._recomputed]
-        with torch.no_grad(), Draws(), averaging_anew(layers):
+        with self._computes.draws(), averaging_anew(layers):
             for part in parts:
                 module(self._prepared(part))
 
@@ -395,37 +434,32 @@ class LoadedTorchTask:
             module = self._computes.module
             tried = of.at(np.linspace(0, len(of) - 1, min(len(of), self._batch)).astype(np.int64))
             self._load(self.initial(0))
-            with torch.no_grad(), in_mode(module, training=False), Draws():
+            with torch.no_grad(), in_mode(module, training=False), self._computes.draws():
                 self._untrained[split] = module(
                     self._prepare(torch.from_numpy(of.inputs[tried]).to(self._device))
                 )
         return undefined(self._metrics, self._untrained[split], of.labels[places])
 
     def evaluate(self, x: FloatArray, split: Split, rows: IntArray | None = None) -> Scores:
-        """Mean ``loss`` over rows, of cross-entropy in nats, and the metrics of ``x``.
-
-        The module is in evaluation mode meanwhile. If it draws even then, it draws the same every time.
-        """
+        """Return the ``loss`` and the metrics of ``x`` in evaluation mode; all are NaN if it has diverged."""
         import torch
 
-        said = self._said(x, split, rows)
-        self._draws.restart(0)
-        loss_sum, found = 0.0, []
-        with torch.inference_mode(), self._draws:
-            for outputs, targets in said:
-                loss_sum += self._loss(outputs, targets).item() * len(targets)
-                found.append((outputs, targets))
-            outputs, targets = found[0] if len(found) == 1 else map(torch.cat, zip(*found, strict=True))
+        with self._evaluating():
+            batches = [*self._said(x, split, rows)]
+            outputs, targets = batches[0] if len(batches) == 1 else map(torch.cat, zip(*batches, strict=True))
+            if outputs.isnan().any():  # argmax would still pick a class
+                return dict.fromkeys(("loss", *self._metrics), nan)
+            if self._findings.shipped:  # a mean over samples, summed in the order that the releases used
+                loss = sum(self._loss(*batch).item() * len(batch[1]) for batch in batches) / len(targets)
+            else:  # with class weights or ignored labels, the mean over batches would depend on their size
+                loss = self._loss(outputs, targets).item()
             scores = {name: float(metric(outputs, targets)) for name, metric in self._metrics.items()}
-        return {"loss": loss_sum / sum(len(targets) for _, targets in found), **scores}
+        return {"loss": loss, **scores}
 
     def losses(self, x: FloatArray, split: Split, rows: IntArray) -> FloatArray:
         """Loss of flat model ``x`` on each of ``rows``."""
-        import torch
-
         said = self._said(x, split, rows)
-        self._draws.restart(0)
-        with torch.inference_mode(), self._draws:
+        with self._evaluating():
             return np.array(
                 [
                     self._loss(outputs[row : row + 1], targets[row : row + 1]).item()
@@ -472,9 +506,11 @@ class LoadedTorchTask:
         import torch
 
         module, device = self._computes.module, self._device
-        batch = self._batch if device == "cpu" else max(self._batch, _ROWS_ON_GPU)
+        enlarged = device != "cpu" and self._findings.per_sample
+        batch = max(self._batch, _ROWS_ON_GPU) if enlarged else self._batch
         with in_mode(module, training=False):
             for start in range(0, len(rows), batch):
                 chosen = rows[start : start + batch]
                 inputs = self._prepare(torch.from_numpy(of.inputs[chosen]).to(device))
                 yield module(inputs), torch.from_numpy(of.labels[chosen]).to(device)
+        self._computes.check_state()

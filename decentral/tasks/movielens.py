@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, NamedTuple
@@ -11,9 +11,21 @@ import numpy as np
 from annotated_types import Ge, Gt, Lt
 
 from decentral import AnyArray, FloatArray, IntArray, aligned
+from decentral.compiled.processor import lacking
 from decentral.errors import ConfigError
 from decentral.seeding import Seeds
-from decentral.tasks.base import Examples, Metric, PartlyExchanged, Poll, Scores, Sgd, Shapes, Split, size_of
+from decentral.tasks.base import (
+    Engine,
+    Examples,
+    Metric,
+    PartlyExchanged,
+    Poll,
+    Scores,
+    Sgd,
+    Shapes,
+    Split,
+    size_of,
+)
 from decentral.tasks.rows import Epochs
 from decentral.tasks.storage import Original, mapped
 
@@ -349,6 +361,13 @@ class LoadedMovieLens:
         x[:] = np.roll(Seeds(seed).rng("model").uniform(-0.05, 0.05, x.size), users * factors)
         return x
 
+    def engine(self, sgd: Sgd, sizes: Collection[int]) -> Engine:
+        """Return whether steps are compiled, or computed with numpy."""
+        if not self.compiled:
+            return Engine("task")
+        why = "momentum and weight decay for this task" if sgd.momentum or sgd.weight_decay else lacking()
+        return Engine("compiled") if why is None else Engine("task", f"the compiler does not support {why}")
+
     def learner(self, shard: IntArray, sgd: Sgd) -> CompiledFactorization | MatrixFactorization:
         """A learner on the training ratings numbered ``shard``."""
         ratings = self.splits["train"].take(shard)
@@ -356,7 +375,7 @@ class LoadedMovieLens:
             raise ConfigError(
                 "movielens: a node has no training ratings; use fewer nodes or another partition"
             )
-        if not self.compiled or sgd.momentum or sgd.weight_decay:
+        if self.engine(sgd, ()).name != "compiled":
             return MatrixFactorization(ratings, self.shapes, sgd)
         from decentral.tasks._factorization import CompiledFactorization, steps
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 import inspect
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -78,7 +79,7 @@ class Optimizer:
             means = _after_a_step(parameter, self._sgd) if new else self._made.state[parameter]
             for name, value in means.items():
                 if value is not None:  # torch 2.3 counts the steps of some optimizers in an int
-                    array = torch.as_tensor(value).detach().float().cpu().numpy()
+                    array = torch.as_tensor(value).detach().to_dense().float().cpu().numpy()
                     found[f"{index}.{name}"] = np.zeros_like(array) if new else array.copy()
         return found
 
@@ -131,7 +132,7 @@ class Schedule:
         import torch
 
         assert sgd.schedule is not None
-        self._optimizer = _optimizer([torch.nn.Parameter(torch.zeros(1, 1))], sgd)
+        self._optimizer = _optimizer([torch.nn.Parameter(torch.zeros(1, 1))], replace(sgd, schedule=None))
         self._scheduler = _made("train.schedule", _kinds("schedule"), sgd.schedule, self._optimizer)
         # OneCycleLR alone ends: one step later it extrapolates, then it raises. The others go on for ever.
         self._steps: int | None = getattr(self._scheduler, "total_steps", None)
@@ -220,26 +221,53 @@ def _optimizer(parameters: Sequence[torch.Tensor], sgd: Sgd) -> torch.optim.Opti
 
 
 def _wanted(sgd: Sgd) -> TorchClass:
-    return sgd.optimizer or TorchClass("SGD", {"momentum": sgd.momentum, "weight_decay": sgd.weight_decay})
+    """Return the optimizer's class and settings, with the momentum that a schedule gives it at first."""
+    plain = TorchClass("SGD", {"momentum": sgd.momentum, "weight_decay": sgd.weight_decay})
+    name, settings = sgd.optimizer or plain
+    if momenta := _scheduled_momenta(sgd):
+        settings = {**settings, "momentum": max(momenta)}
+    return TorchClass(name, settings)
 
 
-_COMPILED = "SGD", "Adam", "AdamW"
-_OTHERWISE = "dampening", "nesterov", "amsgrad", "maximize"
-"""Settings with which a step does more than compiled ones do."""
+def _scheduled_momenta(sgd: Sgd) -> list[float]:
+    """Return the bounds between which the schedule cycles the optimizer's momentum; empty if it does not.
+
+    The optimizer then has a momentum buffer even if its own setting is zero.
+    """
+    name = (sgd.optimizer or SGD).name
+    if sgd.schedule is None or name not in _kinds("optimizer") or "momentum" not in _defaults(name):
+        return []
+    schedule = schedule_of(sgd)
+    assert schedule is not None
+    first = schedule.at(0)
+    return [first[key] for key in ("base_momentum", "max_momentum") if key in first]
+
+
+_COMPILED = {
+    "SGD": {"momentum", "weight_decay"},
+    "Adam": {"betas", "eps"},
+    "AdamW": {"betas", "eps", "weight_decay"},
+}
+"""The optimizers that are compiled, and the settings besides ``lr`` that compiled steps follow."""
+_IMPLEMENTATION = {"foreach", "fused"}
+"""Settings that only choose how torch computes a step."""
 
 
 def left_to_torch(sgd: Sgd) -> str | None:
-    """Why steps of this optimizer are not compiled on this machine; None: they are."""
+    """Return why steps of this optimizer are not compiled on this machine, or None if they are."""
     if (why := lacking()) is not None:
-        return why
+        return f"the compiler does not support {why}"
     name, settings = _wanted(sgd)
     if name not in _COMPILED:
-        return f"the optimizer {name}"
+        return f"the compiler does not support the optimizer {name}"
     if sgd.optimizer_state == "exchange":
-        return "running means that are exchanged"
-    others = [key for key in _OTHERWISE if settings.get(key)]
-    others += ["weight_decay"] * (name == "Adam" and bool(settings.get("weight_decay")))
-    return f"{name} with {others[0]}" if others else None
+        return "the compiler does not support exchanging the optimizer state"
+    for key, value in settings.items():
+        if value and key not in _COMPILED[name] | _IMPLEMENTATION:
+            return f"the compiler does not support {name} with {key}"
+    if (momenta := _scheduled_momenta(sgd)) and min(momenta) == 0 < max(momenta):
+        return "the compiler does not support a schedule that switches momentum on and off"
+    return None
 
 
 def settings_of(sgd: Sgd) -> Mapping[str, Any]:

@@ -23,6 +23,7 @@ from decentral import AnyArray
 from decentral.errors import DataError
 from decentral.files import text_of
 from decentral.tasks.base import FLOAT_BYTES, Metric, PartlyExchanged, Shapes, Split
+from decentral.tasks.findings import Findings
 from decentral.tasks.images import TASKS as IMAGES
 from decentral.tasks.models import LoadedTorchTask
 from decentral.tasks.rows import Rows, splits_of
@@ -172,6 +173,7 @@ class PretrainedImages(PartlyExchanged):
             shapes=self.shapes(),
             personal=self.personal(),
             task=self,
+            findings=Findings(),
             prepare=_as_it_is,
             batch=512,
         )
@@ -274,8 +276,6 @@ class PretrainedText(PartlyExchanged):
     rank: Annotated[int, Ge(1)] = 8
 
     metric: ClassVar[Metric] = Metric("perplexity", higher_is_better=False)
-    left_to_torch: ClassVar = "a language model"
-    """Why its training steps are not compiled."""
 
     def check(self) -> None:
         """Raise ``DataError`` unless text and model are there."""
@@ -315,6 +315,7 @@ class PretrainedText(PartlyExchanged):
             shapes=self.shapes(),
             personal=self.personal(),
             task=self,
+            findings=Findings(needs_eager="the compiler does not support language models"),
             prepare=_as_numbers,
             batch=8,
             loss=_mean,

@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 Prepare: TypeAlias = "Callable[[torch.Tensor], torch.Tensor]"
 Read: TypeAlias = Callable[[IntArray], tuple[AnyArray, AnyArray]]
 
+IGNORED = -100
+"""The label that torch's losses ignore by default."""
+
 
 @dataclass(frozen=True, eq=False)
 class Rows:
@@ -29,6 +32,7 @@ class Rows:
         places: where the N rows of this split are in these arrays, shape (N,); None: they are all of it.
         groups: owner of every row, shape (N,); None: they have none.
         read: inputs and labels at some places, drawn anew for every batch that is trained on.
+        ignored: the label that the loss ignores.
     """
 
     inputs: AnyArray
@@ -36,6 +40,7 @@ class Rows:
     places: IntArray | None = None
     groups: IntArray | None = None
     read: Read | None = None
+    ignored: int = IGNORED
 
     def __len__(self) -> int:
         """Number of rows."""
@@ -56,10 +61,16 @@ class Rows:
 
     @cached_property
     def classes(self) -> IntArray | None:
-        """That of every row, the rarest of those that it has; None where there are none."""
+        """The class of every sample, or its rarest one if it has several; None if there are no classes.
+
+        Samples with a negative label, which marks them as unlabeled, form an additional class.
+        """
         labels = self.labels if self.places is None else self.labels[self.places]
         if self.has_classes:
-            return labels.astype(np.int64, copy=False)
+            classes = labels.astype(np.int64, copy=False)
+            return (
+                classes if classes.min() >= 0 else np.where(classes < 0, max(0, classes.max() + 1), classes)
+            )
         if labels.ndim != 2 or labels.shape[1] < 2 or not np.isin(labels, (0, 1)).all():
             return None
         # A column per class; rows of none are a class of their own.
@@ -70,15 +81,19 @@ class Rows:
 
     @cached_property
     def mislabeled(self) -> Rows:
-        """The same, where class c of C is called C - 1 - c."""
-        read, last = self.read, self.labels.max()
+        """The same samples, with class c of C labeled C - 1 - c. Ignored labels stay as they are."""
+        read, kept = self.read, self.labels != self.ignored
+        last = self.labels[kept].max()
+
+        def flipped(labels: AnyArray) -> AnyArray:
+            return np.where((labels < 0) | (labels == self.ignored), labels, last - labels)
 
         def misread(places: IntArray) -> tuple[AnyArray, AnyArray]:
             assert read is not None
             inputs, labels = read(places)
-            return inputs, last - labels
+            return inputs, flipped(labels)
 
-        return replace(self, labels=last - self.labels, read=read and misread)
+        return replace(self, labels=flipped(self.labels), read=read and misread)
 
 
 def _at(array: AnyArray, places: IntArray) -> AnyArray:

@@ -33,9 +33,17 @@ def cross_entropy(outputs: torch.Tensor, classes: torch.Tensor) -> torch.Tensor:
     return functional.cross_entropy(outputs, classes.long())
 
 
-def accuracy(outputs: torch.Tensor, classes: torch.Tensor) -> float:
-    """Share of rows whose class has the largest output."""
-    return int((outputs.argmax(dim=1) == classes).sum()) / classes.numel()
+def accuracy(outputs: torch.Tensor, classes: torch.Tensor, ignored: int | None = None) -> float:
+    """Return the fraction of samples whose class has the largest output, leaving out label ``ignored``."""
+    correct = outputs.argmax(dim=1) == classes
+    if ignored is not None:
+        correct = correct[classes != ignored]
+    return int(correct.sum()) / correct.numel() if correct.numel() else nan
+
+
+def binary_accuracy(logits: torch.Tensor, targets: torch.Tensor) -> float:
+    """Return the fraction of ``targets``, which are 0 or 1, that the sign of their logit predicts."""
+    return int(((logits.reshape(targets.shape) > 0) == (targets > 0.5)).sum()) / targets.numel()
 
 
 def squared_error(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

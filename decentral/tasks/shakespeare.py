@@ -21,6 +21,7 @@ from decentral import AnyArray, IntArray
 from decentral.errors import DataError
 from decentral.files import read_text, text_of
 from decentral.tasks.base import Metric, PartlyExchanged, Shapes, Split
+from decentral.tasks.findings import Findings
 from decentral.tasks.models import LoadedTorchTask
 from decentral.tasks.rows import Rows
 from decentral.tasks.storage import data_folder, digest_of, mapped
@@ -288,8 +289,6 @@ class Shakespeare(PartlyExchanged):
 
     metric: ClassVar[Metric] = Metric("acc", higher_is_better=True)
     """Share of characters predicted right."""
-    left_to_torch: ClassVar = "aten.mkldnn_rnn_layer, an LSTM"
-    """Why its training steps are not compiled."""
 
     def check(self) -> None:
         """Raise ``DataError`` unless there are files of the chosen format."""
@@ -357,6 +356,7 @@ class Shakespeare(PartlyExchanged):
             shapes=self.shapes(),
             personal=self.personal(),
             task=self,
+            findings=Findings(needs_eager="the compiler does not support LSTMs"),
             prepare=_prepare,
             batch=_EVALUATION_BATCH,
         )

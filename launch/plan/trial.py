@@ -34,7 +34,6 @@ from decentral.launch.worker.learning import (
     warm_up,
 )
 from decentral.simulation import tcp
-from decentral.tasks import optimizers
 from decentral.tasks.base import FLOAT_BYTES, LoadedTask
 from decentral.tasks.models import LoadedTorchTask
 from decentral.tasks.scores import Undefined
@@ -209,35 +208,13 @@ def _undefined(run: Run, loaded: LoadedTask) -> Iterator[tuple[str, Mapping[int,
         yield from found.items()
 
 
-def left_to_torch(study: Study) -> dict[str, str]:
-    """What keeps training steps of arms from being compiled, by arm; tries out tasks of the user's own."""
-    once, found = Once(), dict[str, str]()
-    for run in study.arms:
-        about = run.arm.data.model_dump_json(), run.arm.train.model_dump_json()
-        for why in once(partial(_left_to_torch, run.training), about):
-            found[run.arm.name] = why
-    return found
-
-
-def _left_to_torch(training: Training) -> list[str]:
-    if training.untrained or not training.train.compile or training.train.device.startswith("cuda"):
-        return []
-    why = optimizers.left_to_torch(training.sgd) or getattr(training.task, "left_to_torch", None)
-    if why is None and module_of(training.data.name) is not None:
-        loaded = load_task(training, {})
-        if isinstance(loaded, LoadedTorchTask):
-            loaded.learner(np.arange(1), training.sgd)
-            why = loaded.left_to_torch
-    return [] if why is None else [why]
-
-
-def notes(study: Study, by_torch: Mapping[str, str]) -> list[str]:
+def notes(study: Study, fallbacks: Mapping[str, str]) -> list[str]:
     """A sentence each on ``study``, which is checked; one that all arms share is there once.
 
-    ``by_torch`` is what ``left_to_torch`` says of it.
+    ``fallbacks`` has a note for every arm that uses a slower engine (``engines.fallback_notes``).
     """
     once = Once()
-    found = common({f'arm "{run.arm.name}"': _notes(run, by_torch, once) for run in study.arms})
+    found = common({f'arm "{run.arm.name}"': _notes(run, fallbacks, once) for run in study.arms})
     return [
         *same_models(study.arms),
         *found,
@@ -247,8 +224,8 @@ def notes(study: Study, by_torch: Mapping[str, str]) -> list[str]:
     ]
 
 
-def _notes(run: Run, by_torch: Mapping[str, str], once: Once) -> list[str]:
-    world, why = run.world, by_torch.get(run.arm.name)
+def _notes(run: Run, fallbacks: Mapping[str, str], once: Once) -> list[str]:
+    world, why = run.world, fallbacks.get(run.arm.name)
     made_of = {"topology": getattr(world.topology, "made_of", None), "network": world.network.made_of}
     if world.timeline is not None and world.timeline.contacts is not None:
         made_of["mobility"] = world.timeline.contacts.summary
@@ -259,7 +236,7 @@ def _notes(run: Run, by_torch: Mapping[str, str], once: Once) -> list[str]:
         + _honest(run)
         + unstated(run.arm)
         + once(partial(_unscored, run), _rows_of(run))
-        + ([] if why is None else [f"torch trains the nodes, which takes longer than a compiled step: {why}"])
+        + ([] if why is None else [why])
         + [f"{part}: {text}" for part, text in made_of.items() if text is not None]
     )
 

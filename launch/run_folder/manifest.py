@@ -63,7 +63,7 @@ class Job:
 
     ``resumed`` is the checkpoint that it goes on from, to which its logs have been cut; None: from the start.
     ``identity`` is what jobs with the same results share (launch/reuse.py); None: nobody can tell. ``number``
-    is its place in the manifest.
+    is its place in the manifest. ``engine`` names what trains it, if that is known before it starts.
     """
 
     run: Run
@@ -71,6 +71,7 @@ class Job:
     resumed: Checkpoint | None = None
     identity: str | None = None
     number: int = 0
+    engine: str | None = None
 
     @property
     def arm(self) -> Arm:
@@ -154,7 +155,7 @@ class Manifest:
                 {
                     "arm": job.arm.name,
                     "seed": job.seed,
-                    "compiled": job.arm.train.compile,
+                    **_training(job),
                     "folder": str(job.folder.path.relative_to(folder.path)),
                     **_WAITING,
                     "identity": job.identity,
@@ -183,7 +184,7 @@ class Manifest:
         """
         jobs, origins = list(content["jobs"]), []
         for job in left:
-            jobs[job.number] = {**jobs[job.number], **_WAITING, "identity": job.identity}
+            jobs[job.number] = {**jobs[job.number], **_WAITING, **_training(job), "identity": job.identity}
             at = job.resumed
             checkpoint = at and {"number": at.number, "rounds": at.rounds, "time_s": at.time_s}
             about = {"arm": job.arm.name, "seed": job.seed, "identity": job.identity}
@@ -230,6 +231,13 @@ class Manifest:
         about = {key: getattr(outcome, key) for key in ("state", "cause", "exit_code", "distrust")}
         self._content.update(ended_utc=_utc(), **about)
         self.write()
+
+
+def _training(job: Job) -> dict[str, Any]:
+    return {
+        "engine": job.engine,
+        "compiled": job.arm.train.compile and job.engine not in ("batched", "eager"),
+    }
 
 
 def let_go(folder: RunFolder) -> None:

@@ -14,7 +14,9 @@ import time
 import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from io import BytesIO
+from math import nan
 from pathlib import Path
 from statistics import fmean, median
 from typing import NamedTuple
@@ -86,6 +88,8 @@ class TaskEvaluation:
         if self.backdoor:
             assert isinstance(self.loaded, LoadedTorchTask), "check_misled() refuses others"
             scores = {**scores, "backdoor": self.loaded.backdoor(x, split, rows)}
+        if np.isnan(x).any():  # a model that has diverged can still give plausible scores
+            scores = dict.fromkeys(scores, nan)
         return scores, about
 
 
@@ -121,8 +125,7 @@ class LocalLearning:
         """Time of a local round of a mean number of steps, here and now; 0 where nobody wants to know."""
         if not self.training.measured:
             return 0
-        shard = max(self.shards, key=len)
-        return round(fmean(self.steps) * _step_ns(self.training, self.loaded, shard, self.common))
+        return round(fmean(self.steps) * _step_ns(self))
 
     def save_rows(self, path: Path) -> None:
         """Write who has which rows, numbered without those that are set aside for validation.
@@ -157,15 +160,24 @@ class LocalLearning:
         width = PERTURBATION * (run.perturbation or 0.0)
         noise = seeds.rng("perturb", node).uniform(-width, width, size=self.common.size)
         noise[outline(self.training.task).means] = 0
+        if isinstance(self.loaded, LoadedTorchTask):
+            noise[noise.size - self.loaded.private_values :] = 0
         return self.common + noise.astype(np.float32)
 
     def learner(self, node: int) -> Learner:
         """A learner on the node's rows."""
+        loaded, shard, sgd = self.loaded, self.shards[node], self.training.sgd
+        if not isinstance(loaded, LoadedTorchTask):
+            assert node not in self.training.misled, "check_misled() refuses others"
+            return loaded.learner(shard, sgd)
         if node in self.training.misled:
-            assert isinstance(self.loaded, LoadedTorchTask), "check_misled() refuses others"
-            taught = self.loaded.backdoored_learner if self.training.backdoor else self.loaded.misled_learner
-            return taught(self.shards[node], self.training.sgd)
-        return self.loaded.learner(self.shards[node], self.training.sgd)
+            taught = loaded.backdoored_learner if self.training.backdoor else loaded.misled_learner
+            return taught(shard, sgd, self._batch_sizes)
+        return loaded.learner(shard, sgd, self._batch_sizes)
+
+    @cached_property
+    def _batch_sizes(self) -> set[int]:
+        return all_batch_sizes(self.training.sgd, self.shards)
 
     def evaluation(self, node: int | None) -> TaskEvaluation:
         """On the node's own rows where ``evaluate.scope`` says so."""
@@ -190,6 +202,12 @@ class LocalLearning:
             self.loaded.recompute(x, self.shards[seen_by])
         seen = Seen(x, owner, seen_by, self.loaded, self.shards, asked.samples)
         return {name: value for each in asked.measures for name, value in MEASURES[each](seen).items()}
+
+
+def all_batch_sizes(sgd: Sgd, shards: Sequence[IntArray]) -> set[int]:
+    """Return the sizes of all batches that nodes with these ``shards`` train on."""
+    counts = {len(shard) for shard in shards}
+    return {size for count in counts for size in batch_sizes(count, sgd.batch, drop_last=sgd.drop_last)}
 
 
 def load_task(training: Training, tasks: dict[str, LoadedTask]) -> LoadedTask:
@@ -387,21 +405,21 @@ def _check_resumable(task: str, learner: Learner) -> None:
         )
 
 
-def _step_ns(training: Training, loaded: LoadedTask, shard: IntArray, common: FloatArray) -> float:
+def _step_ns(learning: LocalLearning) -> float:
     """CPU time of an SGD step here and now, alone on its core: median over several rounds after a first.
 
     Nodes that share cores would measure each other; so it is found once, before they are started, and holds
     for all arms and seeds that train alike: what differs between them must not be this machine's mood.
     """
+    training, node = learning.training, int(np.argmax(learning.rows))
     sgd = training.sgd
     key = f"{training.task} {training.train.compile}", repr(sgd)
     if key in _measured:
         return _measured[key]
-    learner = loaded.learner(shard, sgd)
-    steps = training.steps(int(shard.size))
+    learner, steps = learning.learner(node), learning.steps[node]
     taken_ns = []
     for number in range(1 + _MEASURED_ROUNDS):
-        learner.x[:] = common
+        learner.x[:] = learning.common
         before_ns = time.thread_time_ns()
         learner.train(steps, training.seeds.rng("measure", number))
         taken_ns.append(time.thread_time_ns() - before_ns)

@@ -1,0 +1,150 @@
+"""The compiled and the batched engine of one model, each available only after it has passed its trial."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable
+from functools import partial
+
+import numpy as np
+
+from decentral import FloatArray
+from decentral.compiled.tensors import Unknown
+from decentral.tasks import _compiled_module
+from decentral.tasks._descent import descent
+from decentral.tasks.base import Sgd
+from decentral.tasks.compiled_learner import CompiledSteps
+from decentral.tasks.engine_trial import Batch, FastEngine, Reference, Settings
+from decentral.tasks.findings import Findings
+from decentral.tasks.inspection import one_thread
+from decentral.tasks.lanes import Lanes, find_lanes
+from decentral.tasks.rows import Prepare, Rows
+
+_CONSECUTIVE_STEPS = 3
+"""Trial steps with the largest batch size. Every other size gets one step."""
+_SAMPLE = 8
+"""The number of samples from which a step is recorded, and on which a shipped model is checked."""
+_EVALUATION_BATCH = 32
+"""Samples in a forward pass of compiled code, few enough to stay in the processor's cache."""
+
+
+class FastEngines:
+    """Builds and tries the fast engines. Each method returns the engine, or the reason why it is not used.
+
+    Args:
+        reference: the model, and what its training steps call.
+        findings: what is known about the model.
+    """
+
+    def __init__(self, reference: Reference, findings: Findings) -> None:
+        self._reference, self._findings, self._model = reference, findings, reference.model
+        places = reference.rows.at(np.arange(min(_SAMPLE, len(reference.rows))))
+        self._sample = reference.rows.inputs[places], reference.rows.labels[places]
+        self._steps: dict[Hashable, CompiledSteps | str] = {}
+        self._lanes: dict[int, Lanes | None] = {}
+
+    def compiled(self, sgd: Sgd, sizes: Collection[int]) -> CompiledSteps | str:
+        """Return compiled training steps that match the reference for batches of all ``sizes``."""
+        reference = self._reference
+        key = sgd.batch, sgd.clip_norm, descent(sgd)  # a sweep over learning rates needs the same code
+        if key not in self._steps:
+            try:
+                self._steps[key] = _compiled_module.compiled_steps(
+                    self._model, self._sample, sgd, reference.loss, reference.prepare
+                )
+            except Unknown as error:
+                self._steps[key] = f"the compiler does not support {error}"
+        steps = self._steps[key]
+        if isinstance(steps, str):
+            return steps
+        dropout = steps.dropout_numbers if steps.draws else None
+        engine = FastEngine(partial(_compiled_step, steps=steps), steps.descent.means, sgd.clip_norm, dropout)
+        # The tests cover shipped models. One step guards against a fault of this processor or torch version.
+        plan = [(min(sgd.batch, _SAMPLE), 1)] if self._findings.shipped else _plan(sizes)
+        difference = self._trial(key, engine, plan)
+        return steps if difference is None else f"with compiled steps, {difference}"
+
+    def batched(self, sgd: Sgd, sizes: Collection[int]) -> Lanes | None:
+        """Return the batched engine if it is faster and matches the reference at all batch ``sizes``."""
+        reference = self._reference
+        if self._findings.needs_whole_batch is not None:
+            return None
+        if sgd.batch not in self._lanes:
+            self._lanes[sgd.batch] = find_lanes(
+                self._model, reference.rows, sgd.batch, reference.loss, reference.prepare
+            )
+        lanes = self._lanes[sgd.batch]
+        if lanes is None or self._findings.shipped:
+            return lanes
+        engine = FastEngine(
+            partial(_batched_step, lanes=lanes, rows=reference.rows, full=sgd.batch), moments=1
+        )
+        return lanes if self._trial(("batched", sgd.batch), engine, _plan(sizes)) is None else None
+
+    def compiled_outputs(self, prepare: Prepare, batch: int) -> _compiled_module.CompiledModule | None:
+        """Return the compiled forward pass if it matches the reference's passes over ``batch`` samples."""
+        try:
+            compiled = _compiled_module.CompiledModule(
+                self._model, self._sample[0], prepare, _EVALUATION_BATCH
+            )
+        except Unknown:
+            return None
+        reference = Reference(self._model, self._reference.rows, self._reference.loss, prepare)
+        size = _SAMPLE if self._findings.shipped else batch
+        trial = partial(reference.compare_outputs, compiled.outputs, size)
+        return compiled if self._once(("outputs", size), trial) is None else None
+
+    def _trial(self, key: Hashable, engine: FastEngine, plan: list[tuple[int, int]]) -> str | None:
+        """Return the first difference in the trials of ``plan``: pairs of a batch size and a step count."""
+        for size, steps in plan:
+            trial = partial(self._reference.compare_training, engine, size, steps)
+            if (difference := self._once((key, size, steps), trial)) is not None:
+                return difference
+        return None
+
+    def _once(self, key: Hashable, trial: Callable[[], str | None]) -> str | None:
+        trials, key = self._findings.trials, (key, self._model.shapes, self._model.device)
+        if key not in trials:
+            try:
+                with one_thread():
+                    trials[key] = trial()
+            except Exception as error:  # the eager engine reports it if the model itself is at fault
+                trials[key] = f"the trial fails with {type(error).__name__}: {error}".partition("\n")[0]
+        return trials[key]
+
+
+def _plan(sizes: Collection[int]) -> list[tuple[int, int]]:
+    *shorter, largest = sorted(sizes)
+    return [(largest, _CONSECUTIVE_STEPS), *((size, 1) for size in shorter)]
+
+
+def _compiled_step(
+    x: FloatArray, state: FloatArray, settings: Settings, number: int, batch: Batch, *, steps: CompiledSteps
+) -> tuple[float, FloatArray]:
+    hyperparameters = np.array([steps.descent.known(settings, number)], dtype=np.float32)
+    losses = steps.train(x, state, hyperparameters, np.array([number]), (np.array([len(batch[0])]), *batch))
+    return float(losses[0]), steps.gradient
+
+
+def _batched_step(
+    x: FloatArray,
+    state: FloatArray,
+    settings: Settings,
+    _: int,
+    batch: Batch,
+    *,
+    lanes: Lanes,
+    rows: Rows,
+    full: int,
+) -> tuple[float, FloatArray]:
+    """Run one step as ``StackedLearner`` does, which pads a short batch with the first sample."""
+    size, count = len(batch[0]), lanes.lanes_for(1)
+    inputs, targets = (
+        np.stack([np.concatenate([given, np.repeat(every[:1], full - size, axis=0)])] * count)[None]
+        for given, every in zip(batch, (rows.inputs, rows.labels), strict=True)
+    )
+    weights = np.zeros((1, count, full), dtype=np.float32)
+    weights[..., :size] = 1 / size
+    sgd = Sgd(settings["lr"], full, settings["momentum"], settings["weight_decay"])
+    without_gradient = sgd.momentum * state[0] + sgd.weight_decay * x
+    (loss,) = lanes.train(x[None], state, (inputs, targets, weights), sgd)
+    return loss, (state[0] - without_gradient).astype(np.float32)

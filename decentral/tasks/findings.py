@@ -1,0 +1,37 @@
+"""What is known about a model before it is trained; ``decentral.tasks.inspection`` finds it out."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+
+from decentral.tasks.flat_model import UserCode
+
+
+@dataclass(frozen=True, eq=False)
+class Findings:
+    """What training a model changes besides its parameters, and which engines may be tried on it.
+
+    Attributes:
+        statistics: the buffers and frozen parameters that training was seen to change.
+        private: other buffers and frozen parameters of which every node needs its own copy. They may change
+            later in training, or they were computed from the initial weights.
+        user_code: what must be watched while the model runs; None for a shipped model.
+        needs_eager: why only the eager engine may run the model; None if no reason was found.
+        needs_whole_batch: why the batched engine, which computes the loss sample by sample, may not train it.
+        per_sample: whether, in evaluation mode, a sample's output does not depend on the rest of its batch.
+        trials: the outcomes of trials of faster engines, so that a process runs each trial once.
+    """
+
+    statistics: tuple[str, ...] = ()
+    private: tuple[str, ...] = ()
+    user_code: UserCode | None = None
+    needs_eager: str | None = None
+    needs_whole_batch: str | None = None
+    per_sample: bool = True
+    trials: dict[Hashable, str | None] = field(default_factory=dict)
+
+    @property
+    def shipped(self) -> bool:
+        """Whether the model is one of decentral's own, which its tests have compared with plain PyTorch."""
+        return self.user_code is None

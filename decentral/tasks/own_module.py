@@ -1,0 +1,86 @@
+"""Builds the torch module of ``decentral.task``, so that every call gives an independent, complete one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from weakref import WeakValueDictionary
+
+import torch
+from torch import nn
+
+from decentral.errors import ConfigError
+from decentral.tasks.flat_model import Factory, in_mode, memory_groups
+from decentral.tasks.generators import preserved, reseed
+from decentral.tasks.own_errors import refusing
+from decentral.tasks.python_state import Snapshot
+
+
+class ModuleFactory:
+    """Calls the user's ``model``. Its initial values depend only on the seed of torch's global generator.
+
+    Args:
+        model: the user's function or class.
+        example: returns a batch for the given module. Lazy layers take their sizes from it.
+
+    Raises:
+        ConfigError: ``model`` is not a function or class.
+    """
+
+    def __init__(self, model: Factory, example: Callable[[nn.Module], torch.Tensor]) -> None:
+        if isinstance(model, nn.Module) or not callable(model):
+            step = "give the function that makes the module, such as model=make_model"
+            raise ConfigError(f"model is a {type(model).__name__}: every seed needs a new one; {step}")
+        self._model, self._example = model, example
+        self._generators = [*Snapshot({"model": model}).generators.values()]
+        self._built: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
+
+    def __call__(self) -> nn.Module:
+        """Return a new module.
+
+        Raises:
+            ConfigError: ``model`` fails, or does not return a new module with trainable parameters.
+        """
+        seed = torch.initial_seed()
+        with refusing("model() fails", "correct it"), preserved(self._generators):
+            for number, generator in enumerate(self._generators):
+                reseed(generator, (seed + number) % (1 << 63))
+            module = self._model()
+        self._check(module)
+        if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
+            with refusing("the model fails", "correct it"), torch.no_grad(), in_mode(module, training=False):
+                module(self._example(module))
+        _own_the_memory(module)
+        return module
+
+    def _check(self, module: object) -> None:
+        kind = type(module).__name__
+        if not isinstance(module, nn.Module):
+            raise ConfigError(f"model() gives a {kind}: expected a torch.nn.Module; return that")
+        trained = {name: value for name, value in module.named_parameters() if value.requires_grad}
+        if not trained:
+            found = "whose parameters are all frozen" if list(module.parameters()) else "without parameters"
+            raise ConfigError(f"model() gives a {kind} {found}; add a layer that is trained")
+        for name, value in trained.items():
+            if self._built.get(id(value)) is value:
+                raise ConfigError(
+                    f"model() returns the same parameter {name} in every call, but every seed needs a new "
+                    f"one; create the layer inside model(), or return copy.deepcopy of the module"
+                )
+            self._built[id(value)] = value
+
+
+def _own_the_memory(module: nn.Module) -> None:
+    """Copy trained parameters and buffers, which may have been made from the user's global tensors.
+
+    Tensors of the module that share their memory still do so afterwards.
+    """
+    changing = {id(each) for each in module.parameters() if each.requires_grad} | set(
+        map(id, module.buffers())
+    )
+    for group in memory_groups(module):
+        if any(id(each) in changing for each in group) and not any(each.is_quantized for each in group):
+            storage = group[0].untyped_storage().clone()  # type: ignore[no-untyped-call]
+            for each in group:
+                each.data = each.data.new_empty(0).set_(
+                    storage, each.storage_offset(), each.shape, each.stride()
+                )

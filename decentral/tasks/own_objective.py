@@ -1,0 +1,199 @@
+"""Checks that the outputs, targets, loss and metrics of ``decentral.task`` fit, and supplies the defaults."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from math import prod
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from decentral import AnyArray
+from decentral.errors import ConfigError
+from decentral.tasks.base import Metric, Split
+from decentral.tasks.own_errors import call_metric, refusing
+from decentral.tasks.rows import Rows
+from decentral.tasks.scores import (
+    Loss,
+    Score,
+    accuracy,
+    binary_accuracy,
+    cross_entropy,
+    root_mean_squared_error,
+    squared_error,
+)
+from decentral.tasks.tracing import Trace, storage_of
+
+_OWN = "or give loss and metrics of your own"
+_TRIED_TARGETS = 16
+
+
+class Objective(NamedTuple):
+    """What a model is trained for and evaluated with; ``primary`` describes the first of ``metrics``."""
+
+    loss: Loss
+    metrics: Mapping[str, Score]
+    primary: Metric
+
+
+def choose_objective(
+    splits: Mapping[Split, Rows],
+    outputs: torch.Tensor,
+    loss: Loss | None,
+    metrics: Mapping[str, Score] | None,
+    higher_is_better: bool | None,
+) -> Objective:
+    """Return the user's loss and metrics, or defaults that suit the targets.
+
+    Args:
+        splits: the data.
+        outputs: the model's outputs for the first training samples.
+        loss: as given to ``decentral.task``.
+        metrics: as given.
+        higher_is_better: as given.
+
+    Raises:
+        ConfigError: something does not fit, or the default metric would be meaningless.
+    """
+    if (not metrics) != (higher_is_better is None):
+        raise ConfigError("metrics and higher_is_better: one of them is missing; give both or none")
+    labels = splits["train"].labels
+    classes, targets = (
+        labels.dtype.kind != "f",
+        torch.from_numpy(labels[np.arange(len(outputs)) % len(labels)]),
+    )
+    trace = Trace()
+    if loss is not None:
+        with suppress(
+            Exception
+        ):  # the checks of the targets give better advice; the inspection reports the rest
+            trace = _traced(loss, outputs, targets)
+    logits = any(each.name == "binary_cross_entropy_with_logits" for each in trace.operations)
+    binary = logits and outputs.numel() == targets.numel() and not metrics
+    if loss is None or not metrics:
+        for split, rows in splits.items():
+            _check_targets(split, rows, outputs, classes=classes and not binary)
+    if loss is not None:
+        with refusing(_failure(outputs, targets), "correct the loss, or convert or reshape the targets"):
+            _check_broadcasting("the loss", loss, outputs, targets)
+    chosen = loss or (cross_entropy if classes else squared_error)
+    if metrics:
+        assert higher_is_better is not None
+        for name, metric in metrics.items():
+            _check_metric(name, metric, outputs, targets)
+        checked = {name: partial(call_metric, name, metric) for name, metric in metrics.items()}
+        return Objective(chosen, checked, Metric(next(iter(metrics)), higher_is_better))
+    if binary and all(np.isin(rows.labels, (0, 1)).all() for rows in splits.values()):
+        return Objective(chosen, {"acc": binary_accuracy}, Metric("acc", higher_is_better=True))
+    if classes and not binary:
+        labeled = partial(accuracy, ignored=splits["train"].ignored)
+        return Objective(chosen, {"acc": labeled}, Metric("acc", higher_is_better=True))
+    if loss is not None and (binary or not _pulls_outputs_to_targets(loss, outputs, labels)):
+        raise ConfigError(
+            "this loss does not train the outputs to equal the targets, so the default metric, the RMSE, "
+            "would be meaningless; give metrics and higher_is_better"
+        )
+    return Objective(chosen, {"rmse": root_mean_squared_error}, Metric("rmse", higher_is_better=False))
+
+
+def _failure(outputs: torch.Tensor, targets: torch.Tensor) -> str:
+    kind = str(targets.dtype).removeprefix("torch.")
+    shapes = f"outputs of shape {tuple(outputs.shape)} and {kind} targets of shape {tuple(targets.shape)}"
+    return f"the loss fails with {shapes}"
+
+
+def _traced(function: Callable[..., Any], outputs: torch.Tensor, targets: torch.Tensor) -> Trace:
+    """Return the operations of a loss or metric."""
+    with warnings.catch_warnings(action="ignore"), Trace() as trace:  # torch warns of broadcasting too
+        function(outputs.clone(), targets.clone())
+    return trace
+
+
+def _check_broadcasting(
+    what: str, function: Callable[..., Any], outputs: torch.Tensor, targets: torch.Tensor
+) -> None:
+    """Refuse a function that pairs every output with every target because their shapes differ."""
+    trace = _traced(function, outputs, targets)
+    if outputs.shape == targets.shape or outputs.numel() != targets.numel():
+        return
+    for _, inputs, _ in trace.operations:
+        of_outputs, of_targets = (
+            any(
+                each.shape == given.shape and storage_of(given) in trace.sources([each.storage])
+                for each in inputs
+            )
+            for given in (outputs, targets)
+        )
+        if of_outputs and of_targets and _broadcast_size(outputs, targets) > targets.numel():
+            raise ConfigError(
+                f"{what} compares every output with every target, because it broadcasts outputs of shape "
+                f"{_shape(outputs)} against targets of shape {_shape(targets)}; give both the same shape, "
+                f"for example with outputs.reshape(targets.shape)"
+            )
+
+
+def _broadcast_size(outputs: torch.Tensor, targets: torch.Tensor) -> int:
+    with suppress(ValueError):
+        return prod(np.broadcast_shapes(outputs.shape, targets.shape))
+    return 0
+
+
+def _shape(batch: torch.Tensor) -> str:
+    return str(("N", *batch.shape[1:])).replace("'", "")
+
+
+def _check_metric(name: str, metric: Score, outputs: torch.Tensor, targets: torch.Tensor) -> None:
+    try:
+        _check_broadcasting(f"the metric {name}", metric, outputs.detach(), targets)
+    except ConfigError:
+        raise
+    except Exception:  # a metric may be undefined on so few samples; it is tried on the test split later
+        return
+
+
+def _pulls_outputs_to_targets(loss: Loss, outputs: torch.Tensor, labels: AnyArray) -> bool:
+    """Return whether ``loss`` is lower where the outputs equal the targets than at points around them."""
+    targets = torch.from_numpy(labels[np.linspace(0, len(labels) - 1, _TRIED_TARGETS).astype(np.int64)])
+    exact = targets.reshape(-1, *outputs.shape[1:])
+    shift = float(exact.abs().max()) + 1
+
+    def loss_at(point: torch.Tensor) -> float:
+        try:
+            return loss(point.to(outputs.dtype, copy=True), targets.clone()).item()
+        except (RuntimeError, ValueError):  # outside the domain of the loss, as with probabilities
+            return float("inf")
+
+    others = exact + shift, exact - shift, 3 * exact - 2 * exact.mean()
+    return not any(loss_at(other) < loss_at(exact) - 1e-6 for other in others)
+
+
+def _check_targets(split: Split, rows: Rows, outputs: torch.Tensor, *, classes: bool) -> None:
+    """Refuse targets that the default loss and metric cannot compare with the model's outputs."""
+    expected, found = (len(outputs), *rows.labels.shape[1:]), tuple(outputs.shape)
+    labels = rows.labels[rows.labels != rows.ignored] if classes else rows.labels
+    if classes and prod(found) == prod(expected) and labels.size and (labels.min() < 0 or labels.max() > 0):
+        if set(np.unique(labels)) != {0, 1}:
+            step = "for a regression, convert the targets to floating point with astype(float)"
+        elif prod(found[1:]) == 1:
+            step = "give the model 2 outputs, or use loss=nn.BCEWithLogitsLoss() with floating-point targets"
+        else:
+            step = "convert one-hot targets with argmax(axis=1), or use nn.BCEWithLogitsLoss() with floats"
+        raise ConfigError(
+            f"{split} has integer targets {labels.min()}..{labels.max()}, which count as classes, but the "
+            f"model has only one output per target; {step}"
+        )
+    if (found[:1] + found[2:] != expected or len(found) < 2) if classes else prod(found) != prod(expected):
+        step = "" if classes else "give classes as whole numbers, "  # a CSV is often read as floating point
+        raise ConfigError(
+            f"{split} has targets of shape {expected} for {len(outputs)} rows and the model outputs of shape "
+            f"{found}; {step}reshape one of them, change the last layer, {_OWN}"
+        )
+    if classes and labels.size and not 0 <= labels.min() <= labels.max() < found[1]:
+        raise ConfigError(
+            f"{split} has classes {labels.min()}..{labels.max()} and the model {found[1]} outputs: expected"
+            f" classes 0..{found[1] - 1}; number the classes from 0, change the last layer, {_OWN}"
+        )

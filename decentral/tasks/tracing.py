@@ -1,0 +1,147 @@
+"""A record of what PyTorch code does: its tensor operations, and the ways in which it bypasses them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from types import FrameType
+from typing import Any, NamedTuple, TypeAlias
+
+import torch
+from torch.multiprocessing.reductions import StorageWeakRef
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from decentral.installed import is_installed
+
+Storage: TypeAlias = StorageWeakRef
+"""The identity of a tensor's memory, which its views share."""
+
+_VALUE_READS = "tolist", "numpy", "__dlpack__", "__float__", "__int__", "__index__"
+"""Methods that can hand a tensor's values to Python without an operation that a dispatch mode sees."""
+_UNPREDICTABLE = {"urandom", "getrandom", "now", "time", "time_ns", "monotonic", "perf_counter"}
+_RESEEDING = {"manual_seed", "set_state", "seed"}
+
+
+def storage_of(tensor: torch.Tensor) -> Storage | None:
+    """Return the identity of the memory of ``tensor``, or None for a sparse or uninitialized one."""
+    if tensor.layout != torch.strided or torch.nn.parameter.is_lazy(tensor):
+        return None
+    return StorageWeakRef(tensor.untyped_storage())  # type: ignore[no-untyped-call]
+
+
+class Operand(NamedTuple):
+    """A tensor that an operation takes or returns."""
+
+    storage: Storage | None
+    shape: tuple[int, ...]
+
+
+class Operation(NamedTuple):
+    """One call of an ATen operation, such as ``addmm``. Its ``outputs`` include what it writes in place."""
+
+    name: str
+    inputs: list[Operand]
+    outputs: list[Operand]
+
+
+class Trace(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Records every tensor operation inside a ``with`` block, including those of the backward pass.
+
+    An index that is out of range raises an ``IndexError`` that names it.
+
+    Attributes:
+        operations: all operations in order.
+        written: the memory that operations changed in place.
+        reads_values: whether Python code read values from a tensor, so that it may branch on them.
+        unpredictable: whether Python code read a clock or the operating system's random numbers.
+        reseeds: whether Python code set the state of a random number generator.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.operations: list[Operation] = []
+        self.written: set[Storage | None] = set()
+        self.reads_values = self.unpredictable = self.reseeds = False
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # otherwise torch imports its compiler, which takes seconds
+
+    def __torch_dispatch__(
+        self, operation: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs, name, schema = kwargs or {}, operation.overloadpacket.__name__, operation._schema
+        if name == "embedding":
+            _check_indices(args[1], len(args[0]))
+        inputs, written = _operands((args, kwargs)), []
+        if schema.is_mutable:
+            given = dict(zip([each.name for each in schema.arguments], args, strict=False)) | kwargs
+            targets = [each.name for each in schema.arguments if each.alias_info and each.alias_info.is_write]
+            written = _operands([given.get(target) for target in targets])
+            self.written |= {each.storage for each in written} - {None}
+        result = operation(*args, **kwargs)
+        if name in ("_local_scalar_dense", "equal", "allclose", "is_nonzero"):
+            self.reads_values = True
+        self.operations.append(Operation(name, inputs, _operands(result) + written))
+        return result
+
+    @contextmanager
+    def with_python(self) -> Iterator[None]:
+        """Record operations, and also what Python code does besides calling them."""
+        with ExitStack() as undo:
+            for name in _VALUE_READS:
+                if name in vars(torch.Tensor):
+                    undo.callback(setattr, torch.Tensor, name, vars(torch.Tensor)[name])
+                else:
+                    undo.callback(delattr, torch.Tensor, name)
+                setattr(torch.Tensor, name, self._noting_reads(getattr(torch.Tensor, name)))
+            profiler: Any = sys.getprofile()
+            undo.callback(getattr(profiler, "enable", None) or (lambda: sys.setprofile(profiler)))
+            sys.setprofile(self._note_call)
+            with self:
+                yield
+
+    def _noting_reads(self, method: Callable[..., Any]) -> Callable[..., Any]:
+        def read(*args: Any, **kwargs: Any) -> Any:
+            self.reads_values = True
+            return method(*args, **kwargs)
+
+        return read
+
+    def _note_call(self, frame: FrameType, event: str, function: Any) -> None:
+        if event != "c_call":
+            return
+        name = function.__name__
+        self.reseeds |= name in _RESEEDING
+        # Libraries read the clock for their logs.
+        if name in _UNPREDICTABLE and (name.endswith("random") or not is_installed(frame.f_code.co_filename)):
+            self.unpredictable = True
+
+    def inputs(self) -> set[Storage | None]:
+        """Return the memory that any operation read."""
+        return {each.storage for operation in self.operations for each in operation.inputs}
+
+    def sources(self, tensors: Iterable[Storage | None]) -> set[Storage | None]:
+        """Return the memory of ``tensors`` and of all tensors from whose values they were computed."""
+        found = set(tensors) - {None}
+        for name, inputs, outputs in reversed(self.operations):
+            copies_shape = name.endswith("_like") or name.startswith("new_")
+            if not copies_shape and any(each.storage in found for each in outputs):
+                found |= {each.storage for each in inputs} - {None}
+        return found
+
+
+def _operands(values: Any) -> list[Operand]:
+    tensors = [each for each in tree_leaves(values) if isinstance(each, torch.Tensor)]
+    return [Operand(storage_of(each), () if each.is_nested else tuple(each.shape)) for each in tensors]
+
+
+def _check_indices(indices: torch.Tensor, rows: int) -> None:
+    """Raise an ``IndexError`` that names a bad index of an embedding; torch's own error does not."""
+    if indices.is_meta:
+        return
+    outside = indices[(indices < 0) | (indices >= rows)]
+    if len(outside):
+        raise IndexError(f"index {outside[0].item()} is out of range for an embedding with {rows} entries")
