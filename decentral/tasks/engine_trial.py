@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
+from math import prod
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -200,15 +201,15 @@ class Reference:
         self, found: FloatArray, expected: FloatArray, scale: FloatArray, noise: float
     ) -> str | None:
         """Return the name of a tensor whose error is large compared with its part of ``scale``."""
-        parts = (_parts(each, self.model.shapes) for each in (found, expected, scale))
-        for (name, one), (_, other), (_, size) in zip(*parts, strict=True):
+        ones, others, sizes = (_parts(each, self.model.shapes) for each in (found, expected, scale))
+        for (name, one), (_, other), (_, size) in zip(ones, others, sizes, strict=True):
             if not _matches(one, other, _TOLERANCE * _norm(size) + 1e-6 * _norm(other) + noise):
                 return name
         return None
 
 
 def _parts(flat: FloatArray, shapes: Shapes) -> Iterator[tuple[str, FloatArray]]:
-    ends = np.cumsum([np.prod(shape, dtype=np.int64) for _, shape in shapes])
+    ends = np.cumsum([prod(shape) for _, shape in shapes])
     return zip([name for name, _ in shapes], np.split(flat, ends[:-1]), strict=True)
 
 

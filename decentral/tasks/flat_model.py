@@ -105,15 +105,18 @@ class FlatModel:
         self.module.train()  # pretrained models come in evaluation mode
         tensors, layers = agree(self.module, shapes), dict(self.module.named_modules())
         self._x = torch.from_numpy(aligned(size_of(shapes))).to(device)
-        shared = (
-            set() if user_code is None else {id(each) for group in aliases(self.module) for each in group}
-        )
+        aliased: set[int] = set()
+        if user_code is not None:
+            from decentral.tasks import python_state
+
+            groups = python_state.memory_groups(self.module)
+            aliased = {id(each) for group in groups if len(group) > 1 for each in group}
         self._slots = []
         for (name, _), flat in zip(shapes, views(self._x, shapes), strict=True):
             tensor, layer = tensors[name], layers[name.rpartition(".")[0]]
             # A parameter lives inside the flat vector if the module cannot tell the difference.
             same_layout = tensor.dtype == flat.dtype and tensor.stride() == flat.stride()
-            if tensor.requires_grad and same_layout and id(tensor) not in shared:
+            if tensor.requires_grad and same_layout and id(tensor) not in aliased:
                 tensor.data = flat
             registry = layer._parameters if name.rpartition(".")[2] in layer._parameters else layer._buffers
             self._slots.append(_Slot(name, registry, tensor, tensor.data, flat))
@@ -124,8 +127,6 @@ class FlatModel:
         self.generators: list[Generator] = []
         self._unwatched: set[str] = set()
         if user_code is not None:
-            from decentral.tasks import python_state
-
             per_node = [tensors[name] for name in (*dict(shapes), *user_code.statistics)]
             self.snapshot = python_state.Snapshot({"model": self.module, **user_code.roots}, per_node)
             self.generators = [self.snapshot.generators[path] for path in user_code.generators]
@@ -198,26 +199,6 @@ class FlatModel:
 
 def _same_memory(first: torch.Tensor, second: torch.Tensor) -> bool:
     return first.data_ptr() == second.data_ptr() and first.stride() == second.stride()
-
-
-def aliases(module: torch.nn.Module) -> list[list[torch.Tensor]]:
-    """Return the groups of distinct tensors in ``module`` that share their memory."""
-    return [group for group in memory_groups(module) if len(group) > 1]
-
-
-def memory_groups(module: torch.nn.Module) -> list[list[torch.Tensor]]:
-    """Return the parameters, buffers and tensor attributes of ``module``, grouped by the memory they use."""
-    import torch
-    from torch.utils._pytree import tree_leaves
-
-    from decentral.tasks.tracing import storage_of
-
-    attributes = tree_leaves([vars(layer) for layer in module.modules()])
-    groups: dict[object, dict[int, torch.Tensor]] = {}
-    for value in (*module.parameters(), *module.buffers(), *attributes):
-        if isinstance(value, torch.Tensor) and (storage := storage_of(value)) is not None:
-            groups.setdefault(storage, {})[id(value)] = value
-    return [[*group.values()] for group in groups.values()]
 
 
 def draw(module_factory: Factory, shapes: Shapes, seed: int) -> FloatArray:

@@ -31,12 +31,11 @@ from decentral.tasks.flat_model import (
     Factory,
     FlatModel,
     UserCode,
-    aliases,
     flatten,
     in_mode,
     named_tensors,
 )
-from decentral.tasks.python_state import Snapshot, Variable, fingerprint
+from decentral.tasks.python_state import Snapshot, Variable, fingerprint, memory_groups
 from decentral.tasks.rows import Prepare, Rows
 from decentral.tasks.scores import Loss
 from decentral.tasks.tracing import Operation, Trace, storage_of
@@ -190,6 +189,7 @@ class _Observation:
         may_change: names of other tensors that later steps may change.
         constants: names of the remaining buffers and frozen parameters that the steps read.
         attributes: paths of the unregistered tensors that the steps read.
+        aliased: names of the tensors that share their memory with another tensor.
         assigns: whether a tensor was replaced, or a trained parameter was modified in place.
     """
 
@@ -200,6 +200,8 @@ class _Observation:
         self.small = sum(value.numel() for value in self._tensors.values()) <= _SMALL_MODEL
         compared = self._fixed if self.small else [name for name, _ in module.named_buffers()]
         self._values = {name: fingerprint(self._tensors[name]) for name in compared}
+        shared = {storage_of(group[0]) for group in memory_groups(module) if len(group) > 1}
+        self.aliased = {name for name, storage in self._storages.items() if storage in shared}
         self.training, self.evaluation = Trace(), Trace()
         snapshot = Snapshot({"model": module, **steps.roots})
         loose = [(path, storage_of(value)) for path, value in snapshot.unregistered]
@@ -476,10 +478,10 @@ def _reasons_for_eager(
     }
     yield from filter(habits.get, habits)
     per_node = {storage_of(named_tensors(module)[name]) for name, _ in model.shapes}
-    for path, value in model.snapshot.unregistered:
-        if storage_of(value) in per_node:
+    for path, tensor in model.snapshot.unregistered:
+        if storage_of(tensor) in per_node:
             yield f"{path} is a second reference to a parameter or buffer"
-    if any(storage_of(group[0]) in per_node for group in aliases(module)):
+    if not seen.aliased.isdisjoint(dict(model.shapes)):
         yield "two tensors of the model share their memory"
 
 

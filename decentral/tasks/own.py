@@ -111,7 +111,8 @@ def task(
             {"train": train, "test": test}, columns, owners, getattr(loss, "ignore_index", IGNORED)
         )
         with Draws():
-            module = factory().train()
+            module = factory()
+        module.train()
         parameters = {name: value for name, value in module.named_parameters() if value.requires_grad}
         agree(module, _shapes(parameters))
         prepares = prepare_for(module)

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from weakref import WeakValueDictionary
 
 import torch
 from torch import nn
 
 from decentral.errors import ConfigError
-from decentral.tasks.flat_model import Factory, in_mode, memory_groups
+from decentral.tasks.flat_model import Factory, in_mode
 from decentral.tasks.generators import preserved, reseed
 from decentral.tasks.own_errors import refusing
-from decentral.tasks.python_state import Snapshot
+from decentral.tasks.python_state import Snapshot, memory_groups
 
 
 class ModuleFactory:
@@ -31,7 +31,9 @@ class ModuleFactory:
             step = "give the function that makes the module, such as model=make_model"
             raise ConfigError(f"model is a {type(model).__name__}: every seed needs a new one; {step}")
         self._model, self._example = model, example
-        self._generators = [*Snapshot({"model": model}).generators.values()]
+        reachable = Snapshot({"model": model})
+        self._generators = [*reachable.generators.values()]
+        self._globals = {id(value): value for _, value in reachable.unregistered}
         self._built: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
 
     def __call__(self) -> nn.Module:
@@ -49,7 +51,7 @@ class ModuleFactory:
         if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
             with refusing("the model fails", "correct it"), torch.no_grad(), in_mode(module, training=False):
                 module(self._example(module))
-        _own_the_memory(module)
+        _own_the_memory(module, self._globals)
         return module
 
     def _check(self, module: object) -> None:
@@ -69,18 +71,22 @@ class ModuleFactory:
             self._built[id(value)] = value
 
 
-def _own_the_memory(module: nn.Module) -> None:
-    """Copy trained parameters and buffers, which may have been made from the user's global tensors.
+def _own_the_memory(module: nn.Module, existing: Container[int]) -> None:
+    """Copy trained parameters and buffers, which may use the memory of the user's global tensors.
 
-    Tensors of the module that share their memory still do so afterwards.
+    ``existing`` has the ids of those tensors. Other tensors that share their memory still do so afterwards.
     """
+    for layer in module.modules():
+        for name, buffer in [*layer.named_buffers(recurse=False)]:
+            if id(buffer) in existing:
+                setattr(layer, name, buffer.clone())
     changing = {id(each) for each in module.parameters() if each.requires_grad} | set(
         map(id, module.buffers())
     )
     for group in memory_groups(module):
         if any(id(each) in changing for each in group) and not any(each.is_quantized for each in group):
             storage = group[0].untyped_storage().clone()  # type: ignore[no-untyped-call]
-            for each in group:
+            for each in (each for each in group if id(each) not in existing):
                 each.data = each.data.new_empty(0).set_(
                     storage, each.storage_offset(), each.shape, each.stride()
                 )

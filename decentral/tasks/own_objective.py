@@ -108,7 +108,8 @@ def _failure(outputs: torch.Tensor, targets: torch.Tensor) -> str:
 
 def _traced(function: Callable[..., Any], outputs: torch.Tensor, targets: torch.Tensor) -> Trace:
     """Return the operations of a loss or metric."""
-    with warnings.catch_warnings(action="ignore"), Trace() as trace:  # torch warns of broadcasting too
+    trace = Trace()
+    with warnings.catch_warnings(action="ignore"), trace:  # torch warns of broadcasting too
         function(outputs.clone(), targets.clone())
     return trace
 

@@ -346,6 +346,16 @@ class Snapshot:
             self._watch(path, {"value": value}, "value")
 
 
+def memory_groups(module: torch.nn.Module) -> list[list[torch.Tensor]]:
+    """Return all tensors that ``module`` can reach, grouped by the memory that they use."""
+    others = [value for _, value in Snapshot({"model": module}).unregistered]
+    groups: dict[Storage, dict[int, torch.Tensor]] = {}
+    for value in (*module.parameters(), *module.buffers(), *others):
+        if (storage := storage_of(value)) is not None:
+            groups.setdefault(storage, {})[id(value)] = value
+    return [[*group.values()] for group in groups.values()]
+
+
 def _is_watched(key: Any) -> bool:
     if not isinstance(key, str) or key.startswith(_MODULE_INTERNALS):
         return False

@@ -63,16 +63,16 @@ def test_importing_the_tasks_does_not_import_torch() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_parameters_are_views_of_the_flat_model() -> None:
+def test_a_flat_model_is_loaded_without_changing_the_memory_format() -> None:
     model = FlatModel(network, SHAPES)
     assert model.x.shape == (SIZE,)
-    assert not model.x.any()
     assert model.x.ctypes.data % 64 == 0
     model.load(np.arange(SIZE, dtype=np.float32))
+    assert model.x.tolist() == list(range(SIZE))
     parameters = dict(model.module.named_parameters())
     kernel = parameters["0.weight"]
-    assert kernel.is_contiguous(memory_format=torch.channels_last)
-    # Memory order of a convolution is O, H, W, I.
+    assert kernel.is_contiguous()
+    # In a flat model, the order of a convolution's weights is O, H, W, I.
     assert kernel[1, 2, 0, 1].item() == ((1 * 3 + 0) * 3 + 1) * 3 + 2
     assert parameters["4.bias"].tolist() == list(range(SIZE - 5, SIZE))
 

@@ -220,7 +220,7 @@ def test_a_node_learns_what_torch_would_teach_it(
     of.compiled = compiled
     learner = of.learner(np.arange(50), SGD)
     of.evaluate(of.initial(1), "test")
-    assert of.left_to_torch is None
+    assert of.engine(SGD, {8, 2}).reason is None
     assert isinstance(learner, CompiledLearner) == compiled
     assert compiled or isinstance(learner, StackedLearner) == several
     learner.x[:] = of.initial(1)
@@ -624,7 +624,7 @@ class Wrong(nn.Linear):
         ),
         (
             {"model": linear(1)},
-            "train has classes 0..1 and the model 1 outputs: expected classes 0..0; number",
+            "only one output per target; give the model 2 outputs, or use loss=nn.BCEWithLogitsLoss()",
         ),
         ({"train": (X, Y - 1)}, "train has classes -1..0 and the model 2 outputs: expected classes 0..1"),
         ({"test": (X, Y * 2)}, "test has classes 0..2 and the model 2 outputs"),
@@ -707,7 +707,6 @@ def test_a_processor_that_cannot_fuse_leaves_all_to_torch(monkeypatch: pytest.Mo
     expected.compiled = False
     monkeypatch.setattr("decentral.tasks._compiled_module.lacking", lambda: "a processor of old")
     assert not isinstance(of.learner(np.arange(50), SGD), CompiledLearner)
-    assert of.left_to_torch is not None
-    assert "processor" in of.left_to_torch
+    assert "processor" in of.engine(SGD, {8, 2}).reason
     assert trained(of) == trained(expected)
     assert of.evaluate(of.initial(1), "test") == expected.evaluate(expected.initial(1), "test")
