@@ -20,6 +20,7 @@ nav:
       - README.md
       - get-started.md
       - own-model.md
+      - engines.md
       - own-algorithm.md
       - from-decentralizepy.md
       - questions.md

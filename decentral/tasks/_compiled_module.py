@@ -207,9 +207,9 @@ class _Parts:
         ends = zip(model.shapes, pairwise(self._starts), strict=True)
         # AD-PSGD and others add differences of models, which may lead below zero.
         self.variances = [slice(*pair) for (name, _), pair in ends if name.endswith("running_var")]
-        # Beside one another in memory as torch has them: what a function does may depend on that.
+        # In torch's default layout, also with one input channel: .view() after a convolution needs it.
         self._values = [
-            value.contiguous().to(like[name].dtype)
+            value.clone(memory_format=torch.contiguous_format).to(like[name].dtype)
             for (name, _), value in zip(
                 model.shapes, views(torch.from_numpy(self.x), model.shapes), strict=True
             )

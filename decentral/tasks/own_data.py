@@ -55,8 +55,8 @@ def _array(split: Split, name: str, values: Any) -> AnyArray:
     if hasattr(values, "detach"):  # a tensor, which may be part of a graph
         values = values.detach()
     try:
-        listed = isinstance(values, list | tuple)
-        array = np.asarray([*map(np.asarray, values)] if listed else values)
+        tensors = isinstance(values, list | tuple) and values and hasattr(values[0], "__array__")
+        array = np.asarray([*map(np.asarray, values)] if tensors else values)  # much faster for tensors
     except ValueError:
         if isinstance(values, Sequence):
             _refuse_unequal(split, name, values)

@@ -26,7 +26,7 @@ from decentral.tasks.scores import (
     root_mean_squared_error,
     squared_error,
 )
-from decentral.tasks.tracing import Trace, storage_of
+from decentral.tasks.tracing import Operation, Trace, storage_of
 
 _OWN = "or give loss and metrics of your own"
 _TRIED_TARGETS = 16
@@ -119,28 +119,40 @@ def _check_broadcasting(
 ) -> None:
     """Refuse a function that pairs every output with every target because their shapes differ."""
     trace = _traced(function, outputs, targets)
-    if outputs.shape == targets.shape or outputs.numel() != targets.numel():
+    if (
+        outputs.numel() != targets.numel()
+        or prod(both := _broadcast_shape(outputs, targets)) <= targets.numel()
+    ):
         return
-    for _, inputs, _ in trace.operations:
-        of_outputs, of_targets = (
-            any(
-                each.shape == given.shape and storage_of(given) in trace.sources([each.storage])
-                for each in inputs
-            )
-            for given in (outputs, targets)
+
+    def takes(operation: Operation, given: torch.Tensor) -> bool:
+        """Return whether ``operation`` takes values of ``given`` in their own shape, or already expanded."""
+        return any(
+            each.shape in (given.shape, both) and each.storage in unchanged_shape[given.shape]
+            for each in operation.inputs
         )
-        if of_outputs and of_targets and _broadcast_size(outputs, targets) > targets.numel():
-            raise ConfigError(
-                f"{what} compares every output with every target, because it broadcasts outputs of shape "
-                f"{_shape(outputs)} against targets of shape {_shape(targets)}; give both the same shape, "
-                f"for example with outputs.reshape(targets.shape)"
-            )
+
+    operands = [each for operation in trace.operations for each in operation.inputs]
+    unchanged_shape = {
+        given.shape: {
+            each.storage
+            for each in operands
+            if each.shape == given.shape and storage_of(given) in trace.sources([each.storage])
+        }
+        for given in (outputs, targets)
+    }
+    if any(takes(operation, outputs) and takes(operation, targets) for operation in trace.operations):
+        raise ConfigError(
+            f"{what} compares every output with every target, because it broadcasts outputs of shape "
+            f"{_shape(outputs)} against targets of shape {_shape(targets)}; give both the same shape, for "
+            f"example with outputs.reshape(targets.shape)"
+        )
 
 
-def _broadcast_size(outputs: torch.Tensor, targets: torch.Tensor) -> int:
+def _broadcast_shape(outputs: torch.Tensor, targets: torch.Tensor) -> tuple[int, ...]:
     with suppress(ValueError):
-        return prod(np.broadcast_shapes(outputs.shape, targets.shape))
-    return 0
+        return np.broadcast_shapes(outputs.shape, targets.shape)
+    return ()
 
 
 def _shape(batch: torch.Tensor) -> str:
@@ -158,7 +170,10 @@ def _check_metric(name: str, metric: Score, outputs: torch.Tensor, targets: torc
 
 def _pulls_outputs_to_targets(loss: Loss, outputs: torch.Tensor, labels: AnyArray) -> bool:
     """Return whether ``loss`` is lower where the outputs equal the targets than at points around them."""
-    targets = torch.from_numpy(labels[np.linspace(0, len(labels) - 1, _TRIED_TARGETS).astype(np.int64)])
+    extremes = [index // labels[0].size for index in (labels.argmin(), labels.argmax())]
+    targets = torch.from_numpy(
+        labels[[*np.linspace(0, len(labels) - 1, _TRIED_TARGETS).astype(int), *extremes]]
+    )
     exact = targets.reshape(-1, *outputs.shape[1:])
     shift = float(exact.abs().max()) + 1
 
@@ -168,8 +183,11 @@ def _pulls_outputs_to_targets(loss: Loss, outputs: torch.Tensor, labels: AnyArra
         except (RuntimeError, ValueError):  # outside the domain of the loss, as with probabilities
             return float("inf")
 
-    others = exact + shift, exact - shift, 3 * exact - 2 * exact.mean()
-    return not any(loss_at(other) < loss_at(exact) - 1e-6 for other in others)
+    lowest = loss_at(exact)
+    farther = exact + shift * (exact - exact.mean()).sign()  # a hinge loss is no higher there
+    return all(
+        loss_at(other) > lowest for other in (exact + shift, exact - shift, farther) if not other.equal(exact)
+    )
 
 
 def _check_targets(split: Split, rows: Rows, outputs: torch.Tensor, *, classes: bool) -> None:
