@@ -59,6 +59,8 @@ _SAVED = (
     "age",
 )
 """Attributes of a node that a checkpoint keeps as they are, besides its parts."""
+_SAVED_IF_SET = {"_unused_messages": False, "_idle_rounds": 0}
+"""Attributes that a checkpoint keeps only if they differ from these defaults, which few algorithms cause."""
 
 Rule: TypeAlias = Callable[[FloatArray, FloatArray], FloatArray]
 """(live model, received model) -> the model to answer with; changes the live model in place."""
@@ -165,7 +167,9 @@ class Node:
         self.peers: IntArray = np.delete(np.arange(n), id)
         self.traffic = traffic
         self.outqueue = OutQueue(communicator, traffic, node=id, n=n)
-        self.inqueue = InQueue(traffic, keep_rounds=synchronous, fetch=self._collect)
+        self.inqueue = InQueue(
+            traffic, keep_rounds=synchronous, fetch=self._collect, on_take=self._note_taken
+        )
         self._learner = learner
         self._timed = learner if isinstance(learner, Timed) else None  # to ask takes long
         self._seeds = seeds
@@ -190,6 +194,11 @@ class Node:
         self._train_loss: float | None = None
         self._ages: list[int] = []
         self._extra: dict[str, Value] = {}
+        # Which changes of the model count as averaging, and are therefore evaluated (see ``LiveModel``).
+        self._unused_messages = False  # messages were taken, and no update() or apply() has followed yet
+        self._averaging = False  # the node has averaged, or found no messages, since it last trained
+        self._applied_locally = False  # apply() has made a local step since the last averaging
+        self._idle_rounds = 0  # rounds with local steps since the last round with an averaging
         # What goes on beside the rounds.
         self._rule: Rule | None = None
         self._pong: Callable[[], Message] | None = None
@@ -235,7 +244,9 @@ class Node:
             self._ages = []
             if self._synchronous and self._schedule.limit_ns < INFINITE_NS:
                 self._model.begin_round()
+            averagings = self._model.averagings
             yield self._round
+            self._end_round(averagings)
             self._round += 1
             self._node_log.round(
                 self._round,
@@ -333,6 +344,7 @@ class Node:
         """
         if not steps:
             return
+        self._end_averaging()
         shared = self._rule is not None or self._asked is not None
         for stretch in shares(steps, ceil(steps / STRETCH)) if shared else (steps,):
             self._be_there(stretch)
@@ -344,6 +356,7 @@ class Node:
 
     def local_update(self, *, steps: int) -> FloatArray:
         """The sum of local SGD steps from the present model, shape (d,), which stays as it is."""
+        self._end_averaging()
         self._be_there(steps)
         self._model.begin()
         arrived = self._compute(steps)
@@ -352,9 +365,19 @@ class Node:
         return update
 
     def apply(self, update: FloatArray) -> None:
-        """``x += update``."""
+        """Add ``update``, shape (d,), to the model.
+
+        After the node has received messages, the change counts as averaging and is evaluated like one made by
+        ``update``. This holds until the node trains again or the round ends. At any other time the change
+        counts as a local step, like one made by ``train``.
+        """
+        self._score(before=self._now())
         self._model.x += update
-        self._model.changed()
+        if self._unused_messages or self._averaging:
+            self._note_average()
+        else:
+            self._applied_locally = True
+            self._model.changed()
 
     def update(
         self, mix: Mixer, received: Sequence[Message], fragments: Fragments | ResampledFragments
@@ -362,7 +385,7 @@ class Node:
         """Aggregate: ``x = mix(x, received)``, parameter by parameter (in fragment order)."""
         self._score(before=self._now())
         if not received:
-            self._model.note_average(self.x)
+            self._note_average()
             return
         self._look(received, fragments, self._now())
         ordered = self._model.ordered(fragments).copy()
@@ -371,7 +394,50 @@ class Node:
         # messages gets none that is old, and may give several exchanges of a round numbers of their own.
         ages = [self._round - each.round for each in received if each.kind is not _REPLY]
         self._ages += [0] * len(ages) if self._synchronous else ages
+        self._note_average()
+
+    def _note_taken(self, count: int) -> None:
+        """Record that the algorithm has taken ``count`` messages from its queue."""
+        if count:
+            self._unused_messages = True
+        else:
+            self._averaging = True
+
+    def _note_average(self) -> None:
+        """Record that the algorithm has averaged, so that the current model is the one to evaluate."""
         self._model.note_average(self._read_only)
+        self._unused_messages = self._applied_locally = False
+        self._averaging = True
+
+    def _end_averaging(self) -> None:
+        """Training begins or the round ends. If the node found no messages, it has averaged with nobody."""
+        if self._averaging and self._has_local_steps():
+            self._score(before=self._now())
+            self._note_average()
+        self._averaging = False
+
+    def _end_round(self, averagings_before: int) -> None:
+        """Keep evaluation from staying at the last average of a node that has stopped averaging."""
+        self._end_averaging()
+        model = self._model
+        model.trained |= self._applied_locally
+        self._applied_locally = False
+        if model.averagings != averagings_before:
+            self._idle_rounds = 0
+        elif model.averagings and self._has_local_steps():
+            self._idle_rounds += 1
+            if self._idle_rounds >= self._schedule.test_after:
+                self._score(before=self._now())
+                model.note_average(self._read_only)
+
+    def _has_local_steps(self) -> bool:
+        """Return whether local steps since the last averaging may have to be evaluated.
+
+        This is never so for a node that exchanges models in the background: it keeps averaging, but not in
+        step with its rounds.
+        """
+        changed = self._model.trained or self._applied_locally
+        return changed and self._rule is None and self._asked is None and self._timer is None
 
     # Fragments, messages and draws
 
@@ -545,6 +611,7 @@ class Node:
         """A copy of what a checkpoint keeps of this node between two rounds, or while it serves_until_end."""
         assert isinstance(self._learner, Resumable), "decentral.launch.worker.workload refuses other learners"
         return {name: getattr(self, name) for name in _SAVED} | {
+            **{name: getattr(self, name) for name in _SAVED_IF_SET if getattr(self, name)},
             "x": self.whole.copy(),
             "model": self._model.state(),
             "learner": self._learner.state(),
@@ -569,6 +636,8 @@ class Node:
         kept.update(state["kept"])
         for name in _SAVED:
             setattr(self, name, state[name])
+        for name, default in _SAVED_IF_SET.items():
+            setattr(self, name, state.get(name, default))
         self.whole[:] = state["x"]
         self._model.restore(state["model"])
         self._model.changed()
@@ -870,8 +939,11 @@ class LiveModel(Stateful):
     before, and the update of the training is added to that copy at the end of the window. Where none comes,
     the trained vector is the model: ``x + (y - x)`` would not be ``y`` to the bit.
 
-    Nodes are scored by their model as it was after their latest averaging, whatever the algorithm: local
-    steps on a node's own rows undo much of what averaging gained, so who is scored after them looks worse.
+    A node is evaluated with its model as it was after its latest averaging, whatever the algorithm. Local
+    steps undo much of what averaging gained, so an algorithm that was evaluated after them would look worse.
+    ``Node`` decides what counts as averaging: ``update``, an ``apply`` that follows received messages, the
+    averaging of a pair, and finding no messages. Once a node has done none of these for ``test_after``
+    rounds, the end of each round counts.
 
     Args:
         node: id of the node, for its messages.
@@ -949,6 +1021,8 @@ class LiveModel(Stateful):
         assert self._live is not None, "take_back() without begin()"
         update: FloatArray = self.x - (self._live if self._start is None else self._start)
         self.x[:] = self._live
+        if self._start is not None:  # requests were served during the training
+            self.note_average(self._live)
         self._live = self._start = None
         self.trained = True
         self.changed()

@@ -106,16 +106,23 @@ class InQueue(Stateful):
             (sender, fragment), replacing older ones on arrival (asynchronous ones, DivShare's InQueue), so
             that it holds at most one message per sender and fragment.
         fetch: brings in, by ``put``, what has arrived by now; called before anything newest is looked at.
+        on_take: is called with the number of messages whenever the algorithm takes messages, also with 0.
     """
 
-    NOT_SAVED: ClassVar[str] = "_traffic _keep_rounds _fetch"
+    NOT_SAVED: ClassVar[str] = "_traffic _keep_rounds _fetch _on_take"
 
     def __init__(
-        self, traffic: Counters, *, keep_rounds: bool, fetch: Callable[[int | None], None] | None = None
+        self,
+        traffic: Counters,
+        *,
+        keep_rounds: bool,
+        fetch: Callable[[int | None], None] | None = None,
+        on_take: Callable[[int], None] | None = None,
     ) -> None:
         self._traffic = traffic
         self._keep_rounds = keep_rounds
         self._fetch = fetch or (lambda then_steps: None)
+        self._on_take = on_take or (lambda count: None)
         self._rounds: defaultdict[int, list[Message]] = defaultdict(list)
         self._latest: dict[Key, Message] = {}
 
@@ -158,6 +165,7 @@ class InQueue(Stateful):
         """Remove and return all messages of ``round_``, sorted by (sender, fragment)."""
         taken = sorted(self._rounds.pop(round_, ()), key=key_of)
         self._traffic.aggregated += len(taken)
+        self._on_take(len(taken))
         return taken
 
     def take_latest(self, *, then_steps: int | None = None) -> list[Message]:
@@ -179,6 +187,7 @@ class InQueue(Stateful):
         taken = [self._latest[key] for key in sorted(self._latest)]
         self._traffic.aggregated += len(taken)
         self._latest = {}
+        self._on_take(len(taken))
         return taken
 
     def discard(self) -> None:
