@@ -1,12 +1,15 @@
-"""Messages and their wire format: a bounded msgpack header and one raw float32 buffer.
+"""Messages and their wire format: a bounded msgpack header and the raw values.
 
 One multipart message carries all fragments that travel together to one destination::
 
     frame 0    msgpack array [version, run, kind, sender, round, time_ns, map_hash, age, batch, parts], and
-               over the real network [role, tag]
+               optionally label and layouts
                parts: per fragment its number and its length in bytes, 4 bytes each, and its sequence
                number, 8 bytes, signed; little-endian
-    frame 1..  the listed fragments' values, float32 little-endian: back to back in one frame, or one each
+               label: [role, tag] over the real network, otherwise empty
+               layouts: per fragment its index in ``DTYPES`` and its number of dimensions, 1 byte each, and
+               its shape, 8 bytes per dimension; left out if all fragments are float32 vectors
+    frame 1..  the listed fragments' values in C order: back to back in one frame, or one each
 
 Nothing is ever unpickled or evaluated; whatever does not fit this format exactly raises ``WireError`` with
 a one-word reason and changes nothing.
@@ -18,14 +21,18 @@ import struct
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
-from typing import Any, Literal, NamedTuple, TypeAlias
+from math import prod
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 import msgpack
 import numpy as np
 
-from decentral import FloatArray
-from decentral.errors import WireError
+from decentral import AnyArray
+from decentral.errors import RunFailed, WireError
 from decentral.state import Stateful
+
+if TYPE_CHECKING:
+    from numpy.typing import ArrayLike
 
 WIRE_VERSION = 2
 RUN_ID_BYTES = 8
@@ -35,8 +42,16 @@ TIME_BYTES = 8
 MAX_HEADER_BYTES = 1 << 21
 MAX_FRAGMENTS = 65_536
 _HEADER_FIELDS = 10
+_OPTIONAL_FIELDS = ((), b"")
+"""The label and the layouts of a header that has none."""
 _LABEL_FIELDS = 2
 _PART = struct.Struct("<IIq")
+_TYPES = ("f4", "f2", "f8", "i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "b1", "c8", "c16")
+DTYPES = tuple(dict.fromkeys(np.dtype(order + name) for order in "<>" for name in _TYPES))
+"""The dtypes that a payload may have, in both byte orders."""
+DTYPE_CODES = {dtype: code for code, dtype in enumerate(DTYPES)}
+Layout: TypeAlias = "tuple[np.dtype[Any], tuple[int, ...]]"
+"""The dtype and shape of a payload."""
 
 
 class Kind(IntEnum):
@@ -85,14 +100,15 @@ class Message(NamedTuple):
         sender: node id.
         round: the sender's local round t.
         fragment: fragment number k.
-        values: float32 of the fragment, in fragment order; a copy, never a view of a live model.
+        values: the payload; a copy, never a view of a live model. It arrives with its dtype and shape. A
+            fragment of a model is a float32 vector in fragment order.
         map_hash: ``Fragments.map_hash`` of the sender.
         time_ns: the run clock when it was made.
         kind: what it is for.
         sequence: number of this message among its sender's; the emulated network knows it by it. Answers to
             requests have negative ones, which the timekeeper gives.
         age: how much training is in it (Gossip Learning's age); 0 for all others.
-        control_words: how many of its 32-bit words, the last ones, are no parameters: positions
+        control_words: how many entries at the end of ``values`` are not parameters: positions
             (``decentral.sparse``), requests, weights. Its sender alone knows, because it alone counts bytes.
         label: over the real network, role and tag of its ``MessageInfo``.
     """
@@ -100,7 +116,7 @@ class Message(NamedTuple):
     sender: int
     round: int
     fragment: int
-    values: FloatArray
+    values: AnyArray
     map_hash: bytes
     time_ns: int = 0
     kind: Kind = Kind.FRAGMENT
@@ -119,8 +135,77 @@ class Message(NamedTuple):
         return int(self.values.nbytes)
 
     def weight(self, value_bytes: int) -> int:
-        """Payload bytes where a parameter weighs ``value_bytes``; control words weigh 4."""
-        return (self.values.size - self.control_words) * value_bytes + 4 * self.control_words
+        """Return the message size on the emulated network if a model parameter takes ``value_bytes``.
+
+        Nodes hold every model as float32, so float32 values stand for parameters unless they are control
+        words. All other values count with their own size.
+        """
+        values = self.values
+        if value_bytes == 4 or values.dtype != _FLOAT32:
+            return values.nbytes
+        return (values.size - self.control_words) * value_bytes + 4 * self.control_words
+
+
+def copy_payload(values: ArrayLike) -> AnyArray:
+    """Return a contiguous copy of ``values`` with the same dtype and shape.
+
+    Raises:
+        RunFailed: ``values`` cannot be represented as a plain array.
+    """
+    if type(values) is not np.ndarray and np.ma.is_masked(values):
+        raise RunFailed("A masked array cannot be sent because its mask would be lost. Send values.filled().")
+    try:
+        return np.asarray(values).copy()
+    except ValueError as error:
+        raise RunFailed(
+            f"The values of a message do not form one array: {error} Flatten and concatenate them, or send "
+            f"several messages."
+        ) from error
+
+
+def payload_limit(model_bytes: int) -> int:
+    """Return the size of the largest message: 8 models or 64 MiB, as far as a header can state the size."""
+    return min(max(8 * model_bytes, 64 << 20), (1 << 32) - 1)
+
+
+def raw_bytes(values: AnyArray) -> AnyArray:
+    """Return the bytes of ``values`` in C order as a uint8 vector, without a copy if possible."""
+    return values.ravel().view(np.uint8)
+
+
+def _needs_layouts(messages: Sequence[Message]) -> bool:
+    """Return whether any payload is something other than a float32 vector."""
+    for message in messages:  # any() with a generator is twice as slow on this hot path
+        values = message.values
+        if values.dtype != _FLOAT32 or values.ndim != 1:
+            return True
+    return False
+
+
+def _encode_layout(values: AnyArray) -> bytes:
+    return struct.pack(f"<BB{values.ndim}Q", DTYPE_CODES[values.dtype], values.ndim, *values.shape)
+
+
+def _decode_layouts(data: bytes, lengths: Sequence[int]) -> tuple[Layout, ...]:
+    """Return the layouts in ``data``, which must describe payloads of ``lengths`` bytes.
+
+    Raises:
+        WireError: reason ``malformed``.
+    """
+    layouts, offset = [], 0
+    try:
+        for nbytes in lengths:
+            dtype, ndim = DTYPES[data[offset]], data[offset + 1]
+            shape = struct.unpack_from(f"<{ndim}Q", data, offset + 2)
+            if prod(shape) * dtype.itemsize != nbytes:
+                raise WireError("malformed", f"{nbytes} bytes are not an array of {dtype} with shape {shape}")
+            layouts.append((dtype, shape))
+            offset += 2 + 8 * ndim
+    except (IndexError, struct.error) as error:
+        raise WireError("malformed", "a fragment has no valid dtype and shape") from error
+    if offset != len(data):
+        raise WireError("malformed", "the header has more layouts than fragments")
+    return tuple(layouts)
 
 
 def encode_header(run: bytes, batch: int, messages: Sequence[Message]) -> bytes:
@@ -129,6 +214,9 @@ def encode_header(run: bytes, batch: int, messages: Sequence[Message]) -> bytes:
     parts = b"".join(
         [_PART.pack(message.fragment, message.values.nbytes, message.sequence) for message in messages]
     )
+    optional: tuple[object, ...] = (first.label,) if first.label else ()
+    if _needs_layouts(messages):
+        optional = first.label, b"".join([_encode_layout(message.values) for message in messages])
     packed: bytes = msgpack.packb(
         (
             WIRE_VERSION,
@@ -141,7 +229,7 @@ def encode_header(run: bytes, batch: int, messages: Sequence[Message]) -> bytes:
             first.age,
             batch,
             parts,
-            *([first.label] if first.label else ()),
+            *optional,
         )
     )
     return packed
@@ -155,6 +243,8 @@ _SAME_BYTES = 3 + (2 + RUN_ID_BYTES) + (2 + TIME_BYTES) + (2 + MAP_HASH_BYTES)
 
 def header_bytes(batch: int, messages: Sequence[Message]) -> int:
     """The length of ``encode_header``, of messages without a label, for who counts it and sends none."""
+    if _needs_layouts(messages):
+        return len(encode_header(bytes(RUN_ID_BYTES), batch, messages))
     first, parts = messages[0], _PART.size * len(messages)
     return (
         _SAME_BYTES
@@ -168,7 +258,7 @@ def header_bytes(batch: int, messages: Sequence[Message]) -> int:
 
 
 class Header(NamedTuple):
-    """A verified header."""
+    """A verified header. ``layouts`` is empty if all parts are float32 vectors."""
 
     kind: Kind
     sender: int
@@ -179,6 +269,7 @@ class Header(NamedTuple):
     batch: int
     parts: tuple[tuple[int, int, int], ...]
     label: tuple[int, ...] = ()
+    layouts: tuple[Layout, ...] = ()
 
 
 def decode_header(data: bytes | memoryview, run: bytes) -> Header:
@@ -189,7 +280,9 @@ def decode_header(data: bytes | memoryview, run: bytes) -> Header:
     """
     if len(data) > MAX_HEADER_BYTES:
         raise WireError("oversized", f"header of {len(data)} bytes, at most {MAX_HEADER_BYTES} are accepted")
-    its_run, kind, sender, round_, time_ns, map_hash, age, batch, packed, label = fields = _unpack(data)
+    its_run, kind, sender, round_, time_ns, map_hash, age, batch, packed, label, described = fields = _unpack(
+        data
+    )
     lengths = ((its_run, RUN_ID_BYTES), (time_ns, TIME_BYTES), (map_hash, MAP_HASH_BYTES))
     sound = (
         all(isinstance(value, bytes) and len(value) == length for value, length in lengths)
@@ -201,21 +294,32 @@ def decode_header(data: bytes | memoryview, run: bytes) -> Header:
         and isinstance(label, tuple)
         and len(label) in (0, _LABEL_FIELDS)
         and all(type(value) is int for value in label)
+        and isinstance(described, bytes)
     )
     if not sound:
         raise WireError("malformed", f"no header has the fields {fields!r:.200}")
     if its_run != run:
         raise WireError("foreign", f"message of run {its_run.hex()}, this is run {run.hex()}")
     parts = tuple(_PART.iter_unpack(packed))
-    if any(nbytes % 4 for _, nbytes, _ in parts):
+    layouts = _decode_layouts(described, [nbytes for _, nbytes, _ in parts]) if described else ()
+    if not layouts and any(nbytes % 4 for _, nbytes, _ in parts):
         raise WireError("malformed", "a fragment's length is not a whole number of float32")
     return Header(
-        _KINDS[kind], sender, round_, int.from_bytes(time_ns, "little"), map_hash, age, batch, parts, label
+        _KINDS[kind],
+        sender,
+        round_,
+        int.from_bytes(time_ns, "little"),
+        map_hash,
+        age,
+        batch,
+        parts,
+        label,
+        layouts,
     )
 
 
 def decode_payload(header: Header, buffers: Sequence[bytes | memoryview]) -> list[Message]:
-    """Messages of a batch; their values are views of ``buffers``.
+    """Messages of a batch; their values are views of ``buffers`` where alignment allows.
 
     Args:
         header: of the same multipart.
@@ -224,7 +328,7 @@ def decode_payload(header: Header, buffers: Sequence[bytes | memoryview]) -> lis
     Raises:
         WireError: reason ``malformed``: number or lengths differ from what the header lists.
     """
-    kind, sender, round_, time_ns, map_hash, age, _, parts, label = header
+    kind, sender, round_, time_ns, map_hash, age, _, parts, label, layouts = header
     lengths = [nbytes for _, nbytes, _ in parts]
     if len(buffers) == 1:
         lengths = [sum(lengths)]
@@ -232,9 +336,18 @@ def decode_payload(header: Header, buffers: Sequence[bytes | memoryview]) -> lis
         raise WireError(
             "malformed", f"payload is {[len(b) for b in buffers]} bytes, the header lists {lengths}"
         )
-    values = [np.frombuffer(buffer, dtype=_FLOAT32) for buffer in buffers]
+    unit = np.dtype(np.uint8) if layouts else _FLOAT32
+    values = [np.frombuffer(buffer, dtype=unit) for buffer in buffers]
     if len(values) < len(parts):
-        values = np.split(values[0], np.cumsum([nbytes // 4 for _, nbytes, _ in parts[:-1]]))
+        values = np.split(values[0], np.cumsum([nbytes // unit.itemsize for _, nbytes, _ in parts[:-1]]))
+    if layouts:
+        try:
+            values = [
+                np.require(raw.view(dtype).reshape(shape), requirements="A")
+                for raw, (dtype, shape) in zip(values, layouts, strict=True)
+            ]
+        except ValueError as error:
+            raise WireError("malformed", f"no array can have the shape in the header: {error}") from error
     return [
         Message(sender, round_, fragment, each, map_hash, time_ns, kind, sequence, age, 0, label)
         for (fragment, _, sequence), each in zip(parts, values, strict=True)
@@ -318,14 +431,14 @@ def _cut(batch: list[Message], batch_bytes: int) -> list[list[Message]]:
 
 
 def _unpack(data: bytes | memoryview) -> tuple[Any, ...]:
-    """Fields of a header after its version, not verified; the label is empty where there is none."""
+    """Fields of a header after its version, not verified; missing optional fields are empty."""
     try:
         # msgpack allocates what a declared length asks for before it sees that the data ends: with these
         # limits nothing longer than the header itself can be declared, at any depth of nesting.
         fields = msgpack.unpackb(
             data,
             use_list=False,
-            max_array_len=_HEADER_FIELDS + 1,
+            max_array_len=_HEADER_FIELDS + len(_OPTIONAL_FIELDS),
             max_bin_len=_PART.size * MAX_FRAGMENTS,
             max_str_len=len(data),
             max_map_len=0,
@@ -335,9 +448,9 @@ def _unpack(data: bytes | memoryview) -> tuple[Any, ...]:
         raise WireError("malformed", f"header is not msgpack as expected: {error}") from error
     if isinstance(fields, tuple) and fields and (type(fields[0]) is not int or fields[0] != WIRE_VERSION):
         raise WireError("version", f"wire version {fields[0]!r}, this node speaks {WIRE_VERSION}")
-    if not isinstance(fields, tuple) or len(fields) not in (_HEADER_FIELDS, _HEADER_FIELDS + 1):
+    if not isinstance(fields, tuple) or len(fields) < _HEADER_FIELDS:
         raise WireError("malformed", f"header is no array of {_HEADER_FIELDS} fields")
-    return (*fields[1:], ()) if len(fields) == _HEADER_FIELDS else fields[1:]
+    return fields[1:] + _OPTIONAL_FIELDS[len(fields) - _HEADER_FIELDS :]
 
 
 QueueRule: TypeAlias = Literal["backlog", "newest", "flush"]

@@ -1,10 +1,11 @@
 """Some values of a vector, and the message that bears them with their positions.
 
-Payload of ``count`` of ``n`` values: the values, float32, and then their ascending positions in Elias-Fano
+Payload of ``count`` of ``n`` values: the values, and then their ascending positions in Elias-Fano
 coding: of each position the lowest ``low`` = floor(log2(n / count)) bits as they are, and the rest in unary.
 That takes at most ``low`` + 3 bits a position, 5.3 bits at 10 % and 8.6 at 1 %, which is within 0.7 bits of
 the least possible for random ones (Elias gamma of the gaps, as in DecentralizePy, takes 5.7 and 11). Its
 length depends on ``count`` and ``n`` alone, so that plans and predictions know it without training.
+The payload has the dtype of the values; the bytes of the positions are padded to whole entries of that dtype.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from bisect import bisect_left
 
 import numpy as np
 
-from decentral import FloatArray, IntArray
+from decentral import AnyArray, FloatArray, IntArray
 from decentral.errors import WireError
-from decentral.messages import Message
+from decentral.messages import Message, raw_bytes
 
 
 def largest(scores: FloatArray, share: float) -> IntArray:
@@ -40,7 +41,7 @@ def position_words(count: int, n: int) -> int:
     return 0 if count == n else -(-(count * low + count + (n >> low)) // 32)
 
 
-def encode(vector: FloatArray, where: IntArray) -> FloatArray:
+def encode(vector: AnyArray, where: IntArray) -> AnyArray:
     """The payload that bears ``vector`` at the ascending positions ``where``.
 
     Raises:
@@ -54,18 +55,18 @@ def encode(vector: FloatArray, where: IntArray) -> FloatArray:
     if count + position_words(count, n) >= n:
         raise ValueError(f"{count} of {n} values with their positions weigh as much as all; send all")
     low = _low_bits(count, n)
-    bits = np.zeros(32 * position_words(count, n), dtype=np.uint8)
+    bits = np.zeros(8 * vector.itemsize * (_payload_size(count, n, vector.itemsize) - count), dtype=np.uint8)
     bits[: count * low] = (where[:, None] >> np.arange(low) & 1).ravel()
     bits[count * low + (where >> low) + np.arange(count)] = 1
-    return np.concatenate([vector[where], np.packbits(bits).view(np.float32)])
+    return np.concatenate([raw_bytes(vector[where]), np.packbits(bits)]).view(vector.dtype)
 
 
-def completed(message: Message, own: FloatArray, where: IntArray | None = None) -> Message:
+def completed(message: Message, own: AnyArray, where: IntArray | None = None) -> Message:
     """``message`` as if it bore a whole vector: what it does not bear is taken from ``own``.
 
     Args:
         message: of ``Node.sparse_message``, or of the values at ``where`` alone.
-        own: the receiver's vector.
+        own: the receiver's vector; the result has its dtype.
         where: positions, if sender and receiver know them without being told.
 
     Raises:
@@ -81,12 +82,18 @@ def completed(message: Message, own: FloatArray, where: IntArray | None = None) 
     return message._replace(values=values)
 
 
-def _positions(payload: FloatArray, n: int) -> IntArray:
+def _payload_size(count: int, n: int, itemsize: int) -> int:
+    """Return the number of entries of a payload with ``count`` of ``n`` values and their positions."""
+    size = count + -(-4 * position_words(count, n) // itemsize)
+    return size + (size >= n)  # exactly n entries are a whole vector; small dtypes can reach that length
+
+
+def _positions(payload: AnyArray, n: int) -> IntArray:
     if payload.size == n:
         return np.arange(n)
     # More values always take more words, so the length tells how many there are.
-    count = 1 + bisect_left(range(1, n), payload.size, key=lambda k: k + position_words(k, n))
-    if payload.size < n and count + position_words(count, n) == payload.size:
+    count = 1 + bisect_left(range(1, n), payload.size, key=lambda k: _payload_size(k, n, payload.itemsize))
+    if count + position_words(count, n) < n and _payload_size(count, n, payload.itemsize) == payload.size:
         low = _low_bits(count, n)
         bits = np.unpackbits(payload[count:].view(np.uint8))
         lower, ones = bits[: count * low].reshape(count, low), np.flatnonzero(bits[count * low :])

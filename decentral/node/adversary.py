@@ -12,14 +12,14 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from decentral import FloatArray
+from decentral import AnyArray
 from decentral.messages import Message
 from decentral.mixing import Aggregator
 from decentral.node.communicator import Communicator, Outgoing, Server
 from decentral.seeding import Seeds
 
-Attack: TypeAlias = Callable[[Message], FloatArray]
-"""The values that are sent in place of a message's own, which are parameters, of the same shape."""
+Attack: TypeAlias = Callable[[Message], AnyArray]
+"""Returns the values to send in place of a message's parameters, which it gets as a vector."""
 
 
 def sign_flip(scale: float) -> Attack:
@@ -33,9 +33,11 @@ def noise(scale: float, seeds: Seeds) -> Attack:
     It is numbered by sender, round and fragment, so that no order of events changes it.
     """
 
-    def attack(message: Message) -> FloatArray:
+    def attack(message: Message) -> AnyArray:
         rng = seeds.rng("adversaries/noise", message.sender, message.round, message.fragment)
-        return message.values + np.float32(scale) * rng.standard_normal(message.values.size, dtype=np.float32)
+        drawn = rng.standard_normal(message.values.size, dtype=np.float32)
+        noisy: AnyArray = message.values + np.float32(scale) * drawn
+        return noisy
 
     return attack
 
@@ -64,16 +66,32 @@ class Tampering:
         self._communicator.serve(lambda requester, message: self._changed(server(requester, message)))
 
     def _changed(self, message: Message) -> Message:
-        parameters, control = np.split(message.values, [message.values.size - message.control_words])
-        changed = self._attack(message._replace(values=parameters))
-        return message._replace(values=np.concatenate([changed, control]))
+        """Return ``message`` with attacked parameters; its dtype, shape and control words stay the same."""
+        values = message.values.flatten()
+        parameters = values[: values.size - message.control_words]
+        if parameters.size:
+            _assign_saturated(parameters, self._attack(message._replace(values=parameters)))
+        return message._replace(values=values.reshape(message.values.shape))
+
+
+def _assign_saturated(target: AnyArray, values: AnyArray) -> None:
+    """Write into ``target`` the values of its dtype that are closest to ``values``."""
+    if target.dtype.kind == "b":
+        values = values > 0.5
+    elif target.dtype.kind in "iu":
+        limits = np.iinfo(target.dtype)
+        # The largest 64-bit integers round up as floats. The cast truncates this bound to a valid integer.
+        highest = np.nextafter(float(limits.max + 1), 0)
+        values = np.clip(np.rint(np.nan_to_num(values).astype(np.float64)), limits.min, highest)
+    with np.errstate(over="ignore"):  # floats overflow to infinity
+        target[:] = values
 
 
 class Eavesdropping(Tampering):
     """A ``Tampering`` that sends what ``attack`` makes of honest nodes' models.
 
     These are its node's own and the newest that has come of every honest node; of fragments, those of the
-    same number. Before any has come, the own one is sent as it is.
+    same number and size. Before any has come, the own one is sent as it is.
 
     Args:
         communicator: the node's.
@@ -116,9 +134,11 @@ class Eavesdropping(Tampering):
                 self.kept.adversary_heard.setdefault(message.fragment, {})[message.sender] = message
         return arrived
 
-    def _adapted(self, message: Message) -> FloatArray:
+    def _adapted(self, message: Message) -> AnyArray:
         heard = self.kept.adversary_heard.get(message.fragment, {})
-        if not heard:
+        others = [heard[sender].values.ravel() for sender in sorted(heard)]
+        others = [each for each in others if each.size == message.values.size]
+        if not others:
             return message.values
-        models = np.stack([message.values, *(heard[sender].values for sender in sorted(heard))])
+        models = np.stack([message.values, *others]).astype(np.float32, copy=False)
         return np.asarray(self._made_of(models), dtype=np.float32)

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias
 
 import numpy as np
 
-from decentral import INFINITE_NS, NS_PER_S, FloatArray, IntArray
+from decentral import INFINITE_NS, NS_PER_S, AnyArray, FloatArray, IntArray
 from decentral.errors import RunFailed, WireError
 from decentral.files import Value
-from decentral.messages import ANY, MAX_FRAGMENTS, MERGING, Kind, Message, QueueRule, Role
+from decentral.messages import ANY, MAX_FRAGMENTS, MERGING, Kind, Message, QueueRule, Role, copy_payload
 from decentral.mixing import Fragmenter, Fragments, Mixer, ResampledFragments, whole_model
 from decentral.node.communicator import Communicator, Outgoing
 from decentral.node.log import NodeLog
@@ -32,6 +32,8 @@ from decentral.tasks.base import Learner, Poll, Resumable, Timed
 from decentral.topology.graphs import Topology
 
 if TYPE_CHECKING:  # they are made above this layer, and nodes are given them
+    from numpy.typing import ArrayLike
+
     from decentral.node.curious import Curious
     from decentral.simulation.checkpoint import ReplayLog
     from decentral.simulation.timeline import Pace
@@ -136,6 +138,12 @@ class Node:
     age = 0
     """SGD steps that are in the model: its own, or more where an algorithm merges older ones into it."""
 
+    # Which changes of the model count as averaging, and are therefore evaluated (see ``LiveModel``).
+    _unused_messages = False  # messages were taken, and no update() or apply() has followed yet
+    _averaging = False  # the node has averaged, or found no messages, since it last trained
+    _applied_locally = False  # apply() has made a local step since the last averaging
+    _idle_rounds = 0  # rounds with local steps since the last round with an averaging
+
     def __init__(
         self,
         *,
@@ -166,7 +174,7 @@ class Node:
         self.sizes = tuple(sizes)
         self.peers: IntArray = np.delete(np.arange(n), id)
         self.traffic = traffic
-        self.outqueue = OutQueue(communicator, traffic, node=id, n=n)
+        self.outqueue = OutQueue(communicator, traffic, node=id, n=n, d=self.d)
         self.inqueue = InQueue(
             traffic, keep_rounds=synchronous, fetch=self._collect, on_take=self._note_taken
         )
@@ -194,11 +202,6 @@ class Node:
         self._train_loss: float | None = None
         self._ages: list[int] = []
         self._extra: dict[str, Value] = {}
-        # Which changes of the model count as averaging, and are therefore evaluated (see ``LiveModel``).
-        self._unused_messages = False  # messages were taken, and no update() or apply() has followed yet
-        self._averaging = False  # the node has averaged, or found no messages, since it last trained
-        self._applied_locally = False  # apply() has made a local step since the last averaging
-        self._idle_rounds = 0  # rounds with local steps since the last round with an averaging
         # What goes on beside the rounds.
         self._rule: Rule | None = None
         self._pong: Callable[[], Message] | None = None
@@ -459,18 +462,27 @@ class Node:
         """Fragment ``k`` of the model as it is now, for round ``t``; equal calls give the same object."""
         return self._model.message(t, k, fragments, age=age, now_ns=self._now())
 
-    def model_message(self, t: int, values: FloatArray) -> Message:
-        """A message with any vector, for round ``t``: a copy of ``values`` as they are now."""
-        return Message(self.id, t, 0, values.copy(), self._maps.at(t).map_hash, self._now())
+    def model_message(self, t: int, values: ArrayLike) -> Message:
+        """Return a message for round ``t`` with a copy of ``values``, an array of numbers or booleans.
 
-    def control_message(self, t: int, values: FloatArray) -> Message:
-        """Numbers that are no parameters, such as a request, for round ``t``; adversaries keep them."""
-        return self.model_message(t, values)._replace(control_words=values.size)
+        The values arrive with their dtype and shape, and count with their size in bytes. Only float32 values
+        count as parameters of the model, so they take 2 bytes each if the model has 16-bit parameters.
+        """
+        return Message(self.id, t, 0, copy_payload(values), self._maps.at(t).map_hash, self._now())
 
-    def sparse_message(self, t: int, vector: FloatArray, where: IntArray) -> Message:
+    def control_message(self, t: int, values: ArrayLike) -> Message:
+        """Return a message for round ``t`` with values that are not parameters, such as a request.
+
+        The values always count with their size in bytes, and adversaries do not change them.
+        """
+        message = self.model_message(t, values)
+        return message._replace(control_words=message.values.size)
+
+    def sparse_message(self, t: int, vector: AnyArray, where: IntArray) -> Message:
         """The values of ``vector``, shape (d,), at the ascending positions ``where``, and these positions.
 
-        Receivers read it with ``decentral.sparse.completed``. Of all positions none is sent.
+        The values keep their dtype. Receivers read the message with ``decentral.sparse.completed``. If
+        ``where`` lists every position, no positions are sent.
         """
         payload = encode(vector, where)
         return self.model_message(t, payload)._replace(control_words=payload.size - where.size)
@@ -594,7 +606,10 @@ class Node:
         self._communicator.serve(self._serve)
 
     def answer_pings(self, make: Callable[[], Message]) -> None:
-        """From now on answer every ping with what ``make`` gives, at the instant it arrives."""
+        """From now on answer every ping with what ``make`` gives, at the instant it arrives.
+
+        The emulated network charges an answer the size of its ping, so both should have the same size.
+        """
         self._pong = make
         self._communicator.serve(self._serve)
 
@@ -929,6 +944,13 @@ class Node:
         self.traffic.discarded += self._merging
         self._look([request], whole_model(self.d), request.time_ns)
         values = self.x.copy() if self._merging else self._model.serve(self._rule, request.values)
+        # The network has already charged the answer the size of the request, which is a float32 model.
+        if values.itemsize < request.values.itemsize:
+            raise RunFailed(
+                f"The rule given to node.serve returns {values.dtype} values, but an answer cannot be "
+                f"smaller than its request. Return float32, or send compressed models with node.outqueue."
+            )
+        values = values.astype(np.float32, copy=False)
         return Message(self.id, request.round, 0, values, request.map_hash, self._now(), Kind.REPLY)
 
 

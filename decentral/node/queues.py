@@ -8,8 +8,10 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import ClassVar, TypeAlias
 
+import numpy as np
+
 from decentral.errors import RunFailed
-from decentral.messages import Message, QueueRule, Role
+from decentral.messages import DTYPE_CODES, Message, QueueRule, Role, payload_limit
 from decentral.node.communicator import Communicator, Outgoing
 from decentral.state import Stateful
 
@@ -43,13 +45,17 @@ class OutQueue:
         traffic: the node's counters.
         node: its id.
         n: number of nodes.
+        d: number of parameters of the model, which determines the largest message size.
     """
 
-    def __init__(self, communicator: Communicator, traffic: Counters, *, node: int, n: int) -> None:
+    def __init__(
+        self, communicator: Communicator, traffic: Counters, *, node: int, n: int, d: int = 0
+    ) -> None:
         self._communicator = communicator
         self._traffic = traffic
         self._node = node
         self._n = n
+        self._max_bytes = payload_limit(4 * d)
 
     def extend(self, items: Iterable[Outgoing]) -> None:
         """``put`` behind all that is queued."""
@@ -81,16 +87,33 @@ class OutQueue:
         self._communicator.put(outgoing, role=role, queue=queue, at_ns=at_ns)
 
     def count(self, outgoing: Iterable[Outgoing]) -> None:
-        """Count messages as made.
+        """Check messages and count them as enqueued. Every message passes here, whatever route it takes.
 
         Raises:
-            RunFailed: one of them is for no other node.
+            RunFailed: a message is not for another node, or its payload cannot be sent.
         """
         for destination, message in outgoing:
             if not 0 <= destination < self._n or destination == self._node:
                 raise RunFailed(
                     f"node {self._node} sends to node {destination}: expected another node, 0 to "
                     f"{self._n - 1}; choose from node.peers"
+                )
+            values = message.values
+            if type(values) is not np.ndarray:
+                raise RunFailed(
+                    f"Node {self._node} sends values of type {type(values).__name__}, which is not a plain "
+                    f"NumPy array. Create the message with node.model_message."
+                )
+            if values.dtype not in DTYPE_CODES:
+                raise RunFailed(
+                    f"Node {self._node} sends values of dtype {values.dtype}. A message can carry booleans, "
+                    f"and integers, floats and complex numbers of up to 64 bits per component. Convert the "
+                    f"values, or send their bytes with np.frombuffer(data, np.uint8)."
+                )
+            if values.nbytes > self._max_bytes:
+                raise RunFailed(
+                    f"Node {self._node} sends a message of {values.nbytes} bytes, but the limit is "
+                    f"{self._max_bytes} bytes. Split the values into several messages."
                 )
             self._traffic.made += 1
             self._traffic.made_bytes += self._communicator.payload_bytes(message)

@@ -185,6 +185,17 @@ class Part(Protocol):
         """Take on what ``state`` gave."""
 
 
+def _without_sizes(word: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return a control message without message sizes, to compare it with one from a checkpoint.
+
+    Checkpoints of earlier releases count 4 bytes per value whatever the dtype, and must still resume.
+    """
+    if not isinstance(word, AdvanceRequest):
+        return word
+    puts = [put._replace(items=[item._replace(nbytes=0) for item in put.items]) for put in word.puts]
+    return word._replace(puts=puts)
+
+
 class ReplayLog:
     """A ``TimekeeperClient`` that remembers, around the real one.
 
@@ -373,7 +384,7 @@ class ReplayLog:
         if number == len(self._words):
             self._words.append(word)
             return True
-        if self._words[number] != word:
+        if _without_sizes(self._words[number]) != _without_sizes(word):
             raise self._otherwise("told others something else than it had told")
         return False
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from decentral import FloatArray
-from decentral.messages import Kind, Message
+from decentral import AnyArray
+from decentral.messages import DTYPE_CODES, DTYPES, Kind, Message, raw_bytes
 from decentral.node.communicator import Outgoing
 
 KINDS = frozenset({Kind.FRAGMENT, Kind.MERGE})
@@ -20,15 +20,15 @@ BATCHES, MOST_BYTES = 8, 1 << 29
 """Each node has room for so many whole models; there is no memory where all together need more than this."""
 ENTRIES = 4096
 """Messages of a node that can be here at once."""
-_ENTRY = struct.Struct("<8q8s")
-"""Sequence number + 1, where its values begin and end, round, fragment, time, kind, age; map."""
+_ENTRY = struct.Struct("<9q8s")
+"""Sequence number + 1, start and end of the values in bytes, dtype, round, fragment, time, kind, age; map."""
 
 
 @dataclass(slots=True, eq=False)
 class _Block:
     """Values in memory, the numbers of the messages that have them, and to whom which of these were sent."""
 
-    values: FloatArray
+    values: AnyArray
     start: int
     end: int
     numbers: list[int] = field(default_factory=list)
@@ -49,7 +49,8 @@ class PayloadMemory:
     """What nodes of a host send each other, without a word to the receiver.
 
     A message is here before the timekeeper hears of it. So who is told that it has arrived finds it, and
-    nobody is woken up before. What its receivers have taken makes room. What finds none goes by socket.
+    nobody is woken up before. What its receivers have taken makes room. What finds none goes by socket, and
+    so do payloads that are not vectors.
 
     Args:
         workers: how many there are; made before they are forked.
@@ -57,9 +58,9 @@ class PayloadMemory:
     """
 
     def __init__(self, workers: int, batch_bytes: int) -> None:
-        self._size = BATCHES * batch_bytes // 4
+        self._size = BATCHES * batch_bytes
         shape = workers, self._size
-        self._values = np.frombuffer(mmap.mmap(-1, 4 * workers * self._size), np.float32).reshape(shape)
+        self._values = np.frombuffer(mmap.mmap(-1, workers * self._size), np.uint8).reshape(shape)
         self._entries = mmap.mmap(-1, workers * ENTRIES * _ENTRY.size)
         self._words = memoryview(self._entries).cast("q")
         """Entries as integers; a receiver sets the first of an entry to 0 once it has taken the message."""
@@ -91,15 +92,15 @@ class PayloadMemory:
             block = self._placed.get(id(values))
             if self._blocks and number - self._blocks[0].numbers[0] >= ENTRIES:
                 block = None
-            elif block is None:
+            elif block is None and values.ndim == 1:
                 block = self._place(sender, values)
             self._unsent[number] = block
             if block is None:
                 others.append((destination, message))
             else:
                 place = _place_of(sender, number)
-                entry = number + 1, block.start, block.end, round_, fragment, time_ns, kind, age, map_hash
-                _ENTRY.pack_into(self._entries, place, *entry)
+                entry = number + 1, block.start, block.end, DTYPE_CODES[values.dtype]
+                _ENTRY.pack_into(self._entries, place, *entry, round_, fragment, time_ns, kind, age, map_hash)
                 block.numbers.append(number)
         return others
 
@@ -116,12 +117,12 @@ class PayloadMemory:
     def take(self, sender: int, number: int) -> Message | None:
         """Message ``number`` of ``sender``, which has arrived; None if it was not left here."""
         place = _place_of(sender, number)
-        found, start, end, round_, fragment, time_ns, kind, age, map_hash = _ENTRY.unpack_from(
+        found, start, end, code, round_, fragment, time_ns, kind, age, map_hash = _ENTRY.unpack_from(
             self._entries, place
         )
         if number < 0 or found != number + 1:
             return None
-        values = self._values[sender, start:end].copy()
+        values = self._values[sender, start:end].copy().view(DTYPES[code])
         self._words[place // 8] = 0
         return Message(sender, round_, fragment, values, map_hash, time_ns, Kind(kind), number, age)
 
@@ -147,12 +148,12 @@ class PayloadMemory:
             blocks.popleft()
             del self._placed[id(block.values)]
 
-    def _place(self, sender: int, values: FloatArray) -> _Block | None:
+    def _place(self, sender: int, values: AnyArray) -> _Block | None:
         """Copy ``values`` behind the newest, or to the beginning.
 
         That is done before the end is reached if there is much room, so that little memory is used.
         """
-        size, blocks = values.size, self._blocks
+        size, blocks = values.nbytes, self._blocks
         start, until = 0, self._size
         if blocks:
             oldest, newest = blocks[0], blocks[-1]
@@ -164,10 +165,10 @@ class PayloadMemory:
                 start = newest.end
                 if start + size >= until:
                     start, until = 0, oldest.start
-        if start + size >= until:  # one value is left free, so that no two blocks begin at one place
+        if start + size >= until:  # one byte is left free, so that no two blocks begin at one place
             return None
         block = _Block(values, start, start + size)
-        self._values[sender, start : block.end] = values
+        self._values[sender, start : block.end] = raw_bytes(values)
         blocks.append(block)
         self._placed[id(values)] = block
         return block

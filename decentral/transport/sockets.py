@@ -29,7 +29,7 @@ from typing import ClassVar, TypeAlias
 import numpy as np
 import zmq
 
-from decentral import FloatArray
+from decentral import AnyArray
 from decentral.codec import encode
 from decentral.errors import Deadlock, PreflightError, RunFailed, StalledError, WireError
 from decentral.messages import (
@@ -44,6 +44,7 @@ from decentral.messages import (
     decode_payload,
     encode_header,
     grouped,
+    raw_bytes,
 )
 from decentral.node.communicator import Heard, Outgoing
 from decentral.node.protocol import (
@@ -78,8 +79,8 @@ SHARED_BYTES = 131_072
 """From this size on a message is a frame of its own, shared by all its destinations."""
 FOR_NODES = frozenset(Kind) - OBSERVED
 QUEUED_BYTES = 16 << 20
-"""What one peer on another host may have waiting here unread, at most, of well-formed batches (but always
-``_LEAST_QUEUED`` of them)."""
+"""What one peer on another host may have waiting here unread, at most, of batches of the usual size (but
+always ``_LEAST_QUEUED`` of them)."""
 _LEAST_QUEUED, _MOST_QUEUED = 8, 1000
 _IPC_PATH_LIMIT = 107
 _OWN_SOCKETS = 16
@@ -121,7 +122,8 @@ class ZmqTransport:
         node: this node's id.
         run: the run's id, 8 bytes; messages of other runs are refused.
         folder: where the run's sockets live; mode 0700 keeps other users out.
-        max_payload_bytes: most payload accepted at once (a whole model).
+        max_payload_bytes: most payload accepted at once.
+        batch_bytes: size of a usual batch, which determines the length of queues; None: the largest size.
         timeout_s: liveness timeout: for how long a closed connection may still send; None: for ever.
         listen: where workers on other hosts reach this one; None: all are on this host.
         kinds: what this worker is sent; None: anything.
@@ -141,6 +143,7 @@ class ZmqTransport:
         folder: Path,
         max_payload_bytes: int,
         timeout_s: float | None,
+        batch_bytes: int | None = None,
         listen: Listen | None = None,
         kinds: Collection[Kind] | None = None,
         workers: int | None = None,
@@ -168,7 +171,7 @@ class ZmqTransport:
         try:
             self.inbox.bind(address)
             if listen is not None:
-                batches = QUEUED_BYTES // max(1, max_payload_bytes)
+                batches = QUEUED_BYTES // max(1, batch_bytes or max_payload_bytes)
                 queued = min(_MOST_QUEUED, max(_LEAST_QUEUED, batches))
                 self._tcp = TcpSide(self.context, self.inbox, listen, who=f"node {node}", queued=queued)
         except zmq.ZMQError as error:
@@ -178,7 +181,6 @@ class ZmqTransport:
         except PreflightError:
             self.context.destroy(linger=0)
             raise
-        self._join_buffer: FloatArray = np.empty(0, dtype=np.float32)
         self._peers: OrderedDict[tuple[int, bool], zmq.Socket[bytes]] = OrderedDict()
         self.numbers = BatchNumbers()
         """Numbers of the batches that were sent and received so far."""
@@ -256,15 +258,16 @@ class ZmqTransport:
         """
         if (longest := max([message.values.nbytes for message in messages])) > self._max_payload_bytes:
             raise RunFailed(
-                f"node {self._node} sends {longest // 4} values at once, and others take at most "
-                f"{self._max_payload_bytes // 4}; send them in several messages"
+                f"node {self._node} sends {longest} bytes at once, and others take at most "
+                f"{self._max_payload_bytes}; send them in several messages"
             )
         far = self.reaches(destination)
         frames: list[bytes | zmq.Frame] = [
             header or encode_header(self._run, self.numbers.next(destination), messages)
         ]
         if len(messages) > 1 and messages[0].values.nbytes < SHARED_BYTES:
-            frames += _frames(self._joined(messages), far)
+            joined = b"".join([message.values.ravel().data for message in messages])
+            frames += _frames(np.frombuffer(joined, np.uint8), far)
         else:
             for message in messages:
                 key = id(message.values), far
@@ -358,15 +361,6 @@ class ZmqTransport:
             raise WireError("oversized", f"more payload than {self._max_payload_bytes} bytes at once")
         return header
 
-    def _joined(self, messages: Sequence[Message]) -> FloatArray:
-        """Values of ``messages`` back to back, in a buffer that the next call overwrites."""
-        size = sum(message.values.size for message in messages)
-        if self._join_buffer.size < size:
-            self._join_buffer = np.empty(size, dtype=np.float32)
-        joined = self._join_buffer[:size]
-        np.concatenate([message.values for message in messages], out=joined)
-        return joined
-
     def _peer(self, destination: int, receipts: bool = False) -> zmq.Socket[bytes]:
         """The connection there; receipts have their own, as they would wait behind payloads else."""
         socket = self._peers.get((destination, receipts))
@@ -420,9 +414,9 @@ class Switch:
             self._peers[number].send_multipart(frames, copy=False)
 
 
-def _frames(values: FloatArray, far: bool) -> list[zmq.Frame]:
+def _frames(values: AnyArray, far: bool) -> list[zmq.Frame]:
     """A copy of ``values`` in ZeroMQ's memory; in several frames if it is long and goes to another host."""
-    data = values.view(np.uint8)
+    data = raw_bytes(values)
     return [zmq.Frame(piece.data, copy=True) for piece in (cut(data) if far else [data])]
 
 

@@ -35,7 +35,7 @@ from decentral.launch.worker.process import ProgressTable, heed_termination, pre
 from decentral.launch.worker.saving import Checkpoints, Saver, save_model
 from decentral.launch.worker.timekeeper import TimekeeperSocket
 from decentral.launch.worker.workload import Emulation, Workload, build_observer, build_participant
-from decentral.messages import OBSERVED
+from decentral.messages import OBSERVED, payload_limit
 from decentral.node.log import Observer
 from decentral.node.protocol import NodeFailed
 from decentral.simulation.checkpoint import Part, ReplayLog
@@ -44,9 +44,6 @@ from decentral.transport.lines import Line
 from decentral.transport.payload_memory import PayloadMemory
 from decentral.transport.real_network import RealNetworkClient
 from decentral.transport.sockets import FOR_NODES, ZmqClient, ZmqTransport
-
-_MODELS_AT_ONCE = 4
-"""Most that an algorithm may put into one message, in whole models."""
 
 
 @dataclass(frozen=True)
@@ -228,7 +225,8 @@ class WorkerProcess:
             node=self.number,
             run=self.order.run,
             folder=self.sockets,
-            max_payload_bytes=_MODELS_AT_ONCE * batch_bytes,
+            max_payload_bytes=payload_limit(batch_bytes),
+            batch_bytes=batch_bytes,
             timeout_s=timeout_s,
             listen=self.listen,
             kinds=OBSERVED if self.number == n else FOR_NODES,

@@ -210,7 +210,7 @@ def test_a_merge_at_the_end_leaves_the_mean(
 def test_no_message_is_larger_than_receivers_take(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Sockets refuse more than a model and a weight, which runs with checkpoints and on several hosts use."""
+    """Batches and shared memory are sized for messages of at most a model and a weight."""
     sizes, count = {0}, OutQueue.count
 
     def noted(queue: OutQueue, outgoing: list[Outgoing]) -> None:

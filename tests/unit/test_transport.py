@@ -194,7 +194,7 @@ def test_the_empty_and_the_largest_payload(make: Make, far: bool) -> None:
 
 def test_what_nobody_would_take_is_not_sent(make: Make) -> None:
     a, _ = pair_of(make, far=False, max_payload_bytes=400)
-    with pytest.raises(RunFailed, match="node 0 sends 101 values at once, and others take at most 100"):
+    with pytest.raises(RunFailed, match="node 0 sends 404 bytes at once, and others take at most 400"):
         a.send([(1, [message(0, size=101)])])
 
 

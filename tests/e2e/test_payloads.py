@@ -1,0 +1,68 @@
+"""Payloads keep their dtype and shape, and count with their true size, on every route."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from decentral.launch.executors.cluster import ClusterExecutor
+from decentral.launch.experiment.schema import Arm
+from decentral.launch.hosts.remote import LocalStarter
+from decentral.launch.plan.compose import compose
+from decentral.launch.plan.emulate import first_rounds
+from tests.asynchronous import accounts
+from tests.conformance.test_conditions import check
+from tests.fleets import loopback
+from tests.harness import Result, arm_of, outcome_of, run
+from tests.payloads import EXPECTED, TOTAL_BYTES
+
+NODES, ROUNDS = 3, 3
+ROUTES: dict[str, tuple[int, dict[str, Any]]] = {
+    "shared memory": (1, {}),
+    "sockets with checkpoints": (1, {"checkpoint": {"every": 1}}),
+    "two hosts": (2, {}),
+    "real network": (2, {"network": {"name": "real"}, "round_s": 0.002}),
+}
+"""The number of hosts and the settings that make payloads take a route."""
+
+
+def make_arm(name: str, **tables: Any) -> Arm:
+    return arm_of(f"tests.payloads:{name}", nodes=NODES, run={"max_rounds": ROUNDS}, **tables)
+
+
+def assert_intact(result: Result, folder: Path) -> None:
+    assert result.column("round", "payloads") == [["", EXPECTED, EXPECTED]] * NODES
+    assert [each["delivered_bytes"] for each in accounts(folder).values()] == [ROUNDS * TOTAL_BYTES] * NODES
+
+
+@pytest.mark.parametrize("name", ["SendAll", "PushAll"])
+def test_inline(name: str, tmp_path: Path) -> None:
+    assert_intact(run(make_arm(name), tmp_path), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "route"), [*(("SendAll", route) for route in ROUTES), ("PushAll", "shared memory")]
+)
+def test_between_processes(name: str, route: str, tmp_path: Path) -> None:
+    hosts, tables = ROUTES[route]
+    with closing(ClusterExecutor(loopback(hosts), LocalStarter())) as executor:
+        assert_intact(run(make_arm(name, **tables), tmp_path, executor=executor), tmp_path)
+
+
+@pytest.mark.parametrize("name", ["SendAll", "PushAll"])
+def test_resumed_from_checkpoints(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    check(make_arm(name), tmp_path, monkeypatch)
+
+
+def test_predicted() -> None:
+    assert first_rounds(compose(make_arm("SendAll"), 1), 2).per_round["made"].bytes == TOTAL_BYTES
+
+
+def test_both_executors_refuse_the_same(tmp_path: Path) -> None:
+    with closing(ClusterExecutor(loopback(1), LocalStarter())) as processes:
+        for folder, executor in (("inline", None), ("processes", processes)):
+            outcome = outcome_of(make_arm("SendStrings"), tmp_path / folder, executor=executor)
+            assert "sends values of dtype <U1" in str(outcome.cause)
