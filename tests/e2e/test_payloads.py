@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
+import numpy as np
 import pytest
 
 from decentral.launch.executors.cluster import ClusterExecutor
@@ -13,6 +15,9 @@ from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.remote import LocalStarter
 from decentral.launch.plan.compose import compose
 from decentral.launch.plan.emulate import first_rounds
+from decentral.mixing import pair_average
+from decentral.node import Node
+from decentral.node.all_reduce import mean_of_all
 from tests.asynchronous import accounts
 from tests.conformance.test_conditions import check
 from tests.fleets import loopback
@@ -66,3 +71,56 @@ def test_both_executors_refuse_the_same(tmp_path: Path) -> None:
         for folder, executor in (("inline", None), ("processes", processes)):
             outcome = outcome_of(make_arm("SendStrings"), tmp_path / folder, executor=executor)
             assert "sends values of dtype <U1" in str(outcome.cause)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Reduce:
+    """Takes the mean of six copies of the node's number."""
+
+    synchronous: ClassVar[bool] = True
+
+    local_steps: int
+    dtype: str
+
+    def run(self, node: Node) -> None:
+        """Run the rounds of one node."""
+        for t in node.rounds():
+            node.train(steps=self.local_steps)
+            mean = mean_of_all(node, t, np.full(6, node.id, self.dtype)).values
+            node.record(mean=f"{mean.dtype} {mean.tolist()}")
+
+
+@pytest.mark.parametrize(
+    ("dtype", "result_dtype", "nbytes"),
+    [("float16", "float16", 8 + 8), ("float64", "float64", 32 + 32), ("int8", "float32", 4 + 16)],
+)
+def test_all_reduce(dtype: str, result_dtype: str, nbytes: int, tmp_path: Path) -> None:
+    """Each of the two steps sends two values to two nodes."""
+    arm = arm_of(f"{__name__}:Reduce", {"dtype": dtype}, nodes=NODES, run={"max_rounds": 1})
+    result = run(arm, tmp_path)
+    assert result.column("round", "mean") == [[f"{result_dtype} {[1.0] * 6}"]] * NODES
+    assert result.column("end", "made_bytes") == [[nbytes]] * NODES
+
+
+@dataclass(frozen=True, kw_only=True)
+class Answer:
+    """Node 0 asks node 1, whose rule returns another dtype."""
+
+    synchronous: ClassVar[bool] = False
+
+    local_steps: int
+    dtype: str
+
+    def run(self, node: Node) -> None:
+        """Run the rounds of one node."""
+        node.serve(lambda x, received: pair_average(x, received).astype(self.dtype))
+        for t in node.rounds():
+            node.train(steps=self.local_steps)
+            if node.id == t == 0:
+                node.ask(1)
+
+
+def test_an_answer_has_the_size_of_its_request(tmp_path: Path) -> None:
+    wide, narrow = (arm_of(f"{__name__}:Answer", {"dtype": each}, nodes=2) for each in ("f8", "f2"))
+    assert run(wide, tmp_path / "wide").column("end", "made_bytes") == [[4 * 16]] * 2
+    assert "returns float16 values" in str(outcome_of(narrow, tmp_path / "narrow").cause)
