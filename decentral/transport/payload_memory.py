@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from decentral import AnyArray
-from decentral.messages import DTYPE_CODES, DTYPES, Kind, Message, raw_bytes
+from decentral.messages import DTYPE_CODES, DTYPES, Kind, Message
 from decentral.node.communicator import Outgoing
 
 KINDS = frozenset({Kind.FRAGMENT, Kind.MERGE})
@@ -21,7 +21,7 @@ BATCHES, MOST_BYTES = 8, 1 << 29
 ENTRIES = 4096
 """Messages of a node that can be here at once."""
 _ENTRY = struct.Struct("<9q8s")
-"""Sequence number + 1, start and end of the values in bytes, dtype, round, fragment, time, kind, age; map."""
+"""Sequence number + 1, first byte, number and dtype of the values, round, fragment, time, kind, age; map."""
 
 
 @dataclass(slots=True, eq=False)
@@ -59,8 +59,7 @@ class PayloadMemory:
 
     def __init__(self, workers: int, batch_bytes: int) -> None:
         self._size = BATCHES * batch_bytes
-        shape = workers, self._size
-        self._values = np.frombuffer(mmap.mmap(-1, workers * self._size), np.uint8).reshape(shape)
+        self._values = mmap.mmap(-1, workers * self._size)
         self._entries = mmap.mmap(-1, workers * ENTRIES * _ENTRY.size)
         self._words = memoryview(self._entries).cast("q")
         """Entries as integers; a receiver sets the first of an entry to 0 once it has taken the message."""
@@ -99,7 +98,7 @@ class PayloadMemory:
                 others.append((destination, message))
             else:
                 place = _place_of(sender, number)
-                entry = number + 1, block.start, block.end, DTYPE_CODES[values.dtype]
+                entry = number + 1, block.start, values.size, DTYPE_CODES[values.dtype]
                 _ENTRY.pack_into(self._entries, place, *entry, round_, fragment, time_ns, kind, age, map_hash)
                 block.numbers.append(number)
         return others
@@ -117,12 +116,12 @@ class PayloadMemory:
     def take(self, sender: int, number: int) -> Message | None:
         """Message ``number`` of ``sender``, which has arrived; None if it was not left here."""
         place = _place_of(sender, number)
-        found, start, end, code, round_, fragment, time_ns, kind, age, map_hash = _ENTRY.unpack_from(
+        found, start, size, code, round_, fragment, time_ns, kind, age, map_hash = _ENTRY.unpack_from(
             self._entries, place
         )
         if number < 0 or found != number + 1:
             return None
-        values = self._values[sender, start:end].copy().view(DTYPES[code])
+        values = np.ndarray(size, DTYPES[code], self._values, sender * self._size + start).copy()
         self._words[place // 8] = 0
         return Message(sender, round_, fragment, values, map_hash, time_ns, Kind(kind), number, age)
 
@@ -168,7 +167,8 @@ class PayloadMemory:
         if start + size >= until:  # one byte is left free, so that no two blocks begin at one place
             return None
         block = _Block(values, start, start + size)
-        self._values[sender, start : block.end] = raw_bytes(values)
+        offset = sender * self._size
+        self._values[offset + start : offset + block.end] = values.ravel().data
         blocks.append(block)
         self._placed[id(values)] = block
         return block
