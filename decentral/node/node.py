@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias
 
 import numpy as np
 
-from decentral import INFINITE_NS, NS_PER_S, FloatArray, IntArray
+from decentral import INFINITE_NS, NS_PER_S, AnyArray, FloatArray, IntArray
 from decentral.errors import RunFailed, WireError
 from decentral.files import Value
-from decentral.messages import ANY, MAX_FRAGMENTS, MERGING, Kind, Message, QueueRule, Role
+from decentral.messages import ANY, MAX_FRAGMENTS, MERGING, Kind, Message, QueueRule, Role, copy_payload
 from decentral.mixing import Fragmenter, Fragments, Mixer, ResampledFragments, whole_model
 from decentral.node.communicator import Communicator, Outgoing
 from decentral.node.log import NodeLog
@@ -32,6 +32,8 @@ from decentral.tasks.base import Learner, Poll, Resumable, Timed
 from decentral.topology.graphs import Topology
 
 if TYPE_CHECKING:  # they are made above this layer, and nodes are given them
+    from numpy.typing import ArrayLike
+
     from decentral.node.curious import Curious
     from decentral.simulation.checkpoint import ReplayLog
     from decentral.simulation.timeline import Pace
@@ -59,6 +61,8 @@ _SAVED = (
     "age",
 )
 """Attributes of a node that a checkpoint keeps as they are, besides its parts."""
+_SAVED_IF_SET = {"_unused_messages": False, "_idle_rounds": 0}
+"""Attributes that a checkpoint keeps only if they differ from these defaults, which few algorithms cause."""
 
 Rule: TypeAlias = Callable[[FloatArray, FloatArray], FloatArray]
 """(live model, received model) -> the model to answer with; changes the live model in place."""
@@ -134,6 +138,12 @@ class Node:
     age = 0
     """SGD steps that are in the model: its own, or more where an algorithm merges older ones into it."""
 
+    # Which changes of the model count as averaging, and are therefore evaluated (see ``LiveModel``).
+    _unused_messages = False  # messages were taken, and no update() or apply() has followed yet
+    _averaging = False  # the node has averaged, or found no messages, since it last trained
+    _applied_locally = False  # apply() has made a local step since the last averaging
+    _idle_rounds = 0  # rounds with local steps since the last round with an averaging
+
     def __init__(
         self,
         *,
@@ -164,8 +174,10 @@ class Node:
         self.sizes = tuple(sizes)
         self.peers: IntArray = np.delete(np.arange(n), id)
         self.traffic = traffic
-        self.outqueue = OutQueue(communicator, traffic, node=id, n=n)
-        self.inqueue = InQueue(traffic, keep_rounds=synchronous, fetch=self._collect)
+        self.outqueue = OutQueue(communicator, traffic, node=id, n=n, d=self.d)
+        self.inqueue = InQueue(
+            traffic, keep_rounds=synchronous, fetch=self._collect, on_take=self._note_taken
+        )
         self._learner = learner
         self._timed = learner if isinstance(learner, Timed) else None  # to ask takes long
         self._seeds = seeds
@@ -235,7 +247,9 @@ class Node:
             self._ages = []
             if self._synchronous and self._schedule.limit_ns < INFINITE_NS:
                 self._model.begin_round()
+            averagings = self._model.averagings
             yield self._round
+            self._end_round(averagings)
             self._round += 1
             self._node_log.round(
                 self._round,
@@ -333,6 +347,7 @@ class Node:
         """
         if not steps:
             return
+        self._end_averaging()
         shared = self._rule is not None or self._asked is not None
         for stretch in shares(steps, ceil(steps / STRETCH)) if shared else (steps,):
             self._be_there(stretch)
@@ -344,6 +359,7 @@ class Node:
 
     def local_update(self, *, steps: int) -> FloatArray:
         """The sum of local SGD steps from the present model, shape (d,), which stays as it is."""
+        self._end_averaging()
         self._be_there(steps)
         self._model.begin()
         arrived = self._compute(steps)
@@ -352,9 +368,19 @@ class Node:
         return update
 
     def apply(self, update: FloatArray) -> None:
-        """``x += update``."""
+        """Add ``update``, shape (d,), to the model.
+
+        After the node has received messages, the change counts as averaging and is evaluated like one made by
+        ``update``. This holds until the node trains again or the round ends. At any other time the change
+        counts as a local step, like one made by ``train``.
+        """
+        self._score(before=self._now())
         self._model.x += update
-        self._model.changed()
+        if self._unused_messages or self._averaging:
+            self._note_average()
+        else:
+            self._applied_locally = True
+            self._model.changed()
 
     def update(
         self, mix: Mixer, received: Sequence[Message], fragments: Fragments | ResampledFragments
@@ -362,7 +388,7 @@ class Node:
         """Aggregate: ``x = mix(x, received)``, parameter by parameter (in fragment order)."""
         self._score(before=self._now())
         if not received:
-            self._model.note_average(self.x)
+            self._note_average()
             return
         self._look(received, fragments, self._now())
         ordered = self._model.ordered(fragments).copy()
@@ -371,7 +397,50 @@ class Node:
         # messages gets none that is old, and may give several exchanges of a round numbers of their own.
         ages = [self._round - each.round for each in received if each.kind is not _REPLY]
         self._ages += [0] * len(ages) if self._synchronous else ages
+        self._note_average()
+
+    def _note_taken(self, count: int) -> None:
+        """Record that the algorithm has taken ``count`` messages from its queue."""
+        if count:
+            self._unused_messages = True
+        else:
+            self._averaging = True
+
+    def _note_average(self) -> None:
+        """Record that the algorithm has averaged, so that the current model is the one to evaluate."""
         self._model.note_average(self._read_only)
+        self._unused_messages = self._applied_locally = False
+        self._averaging = True
+
+    def _end_averaging(self) -> None:
+        """Training begins or the round ends. If the node found no messages, it has averaged with nobody."""
+        if self._averaging and self._has_local_steps():
+            self._score(before=self._now())
+            self._note_average()
+        self._averaging = False
+
+    def _end_round(self, averagings_before: int) -> None:
+        """Keep evaluation from staying at the last average of a node that has stopped averaging."""
+        self._end_averaging()
+        model = self._model
+        model.trained |= self._applied_locally
+        self._applied_locally = False
+        if model.averagings != averagings_before:
+            self._idle_rounds = 0
+        elif model.averagings and self._has_local_steps():
+            self._idle_rounds += 1
+            if self._idle_rounds >= self._schedule.test_after:
+                self._score(before=self._now())
+                model.note_average(self._read_only)
+
+    def _has_local_steps(self) -> bool:
+        """Return whether local steps since the last averaging may have to be evaluated.
+
+        This is never so for a node that exchanges models in the background: it keeps averaging, but not in
+        step with its rounds.
+        """
+        changed = self._model.trained or self._applied_locally
+        return changed and self._rule is None and self._asked is None and self._timer is None
 
     # Fragments, messages and draws
 
@@ -393,18 +462,27 @@ class Node:
         """Fragment ``k`` of the model as it is now, for round ``t``; equal calls give the same object."""
         return self._model.message(t, k, fragments, age=age, now_ns=self._now())
 
-    def model_message(self, t: int, values: FloatArray) -> Message:
-        """A message with any vector, for round ``t``: a copy of ``values`` as they are now."""
-        return Message(self.id, t, 0, values.copy(), self._maps.at(t).map_hash, self._now())
+    def model_message(self, t: int, values: ArrayLike) -> Message:
+        """Return a message for round ``t`` with a copy of ``values``, an array of numbers or booleans.
 
-    def control_message(self, t: int, values: FloatArray) -> Message:
-        """Numbers that are no parameters, such as a request, for round ``t``; adversaries keep them."""
-        return self.model_message(t, values)._replace(control_words=values.size)
+        The values arrive with their dtype and shape, and count with their size in bytes. Only float32 values
+        count as parameters of the model, so they take 2 bytes each if the model has 16-bit parameters.
+        """
+        return Message(self.id, t, 0, copy_payload(values), self._maps.at(t).map_hash, self._now())
 
-    def sparse_message(self, t: int, vector: FloatArray, where: IntArray) -> Message:
+    def control_message(self, t: int, values: ArrayLike) -> Message:
+        """Return a message for round ``t`` with values that are not parameters, such as a request.
+
+        The values always count with their size in bytes, and adversaries do not change them.
+        """
+        message = self.model_message(t, values)
+        return message._replace(control_words=message.values.size)
+
+    def sparse_message(self, t: int, vector: AnyArray, where: IntArray) -> Message:
         """The values of ``vector``, shape (d,), at the ascending positions ``where``, and these positions.
 
-        Receivers read it with ``decentral.sparse.completed``. Of all positions none is sent.
+        The values keep their dtype. Receivers read the message with ``decentral.sparse.completed``. If
+        ``where`` lists every position, no positions are sent.
         """
         payload = encode(vector, where)
         return self.model_message(t, payload)._replace(control_words=payload.size - where.size)
@@ -528,7 +606,10 @@ class Node:
         self._communicator.serve(self._serve)
 
     def answer_pings(self, make: Callable[[], Message]) -> None:
-        """From now on answer every ping with what ``make`` gives, at the instant it arrives."""
+        """From now on answer every ping with what ``make`` gives, at the instant it arrives.
+
+        The emulated network charges an answer the size of its ping, so both should have the same size.
+        """
         self._pong = make
         self._communicator.serve(self._serve)
 
@@ -545,6 +626,7 @@ class Node:
         """A copy of what a checkpoint keeps of this node between two rounds, or while it serves_until_end."""
         assert isinstance(self._learner, Resumable), "decentral.launch.worker.workload refuses other learners"
         return {name: getattr(self, name) for name in _SAVED} | {
+            **{name: getattr(self, name) for name in _SAVED_IF_SET if getattr(self, name)},
             "x": self.whole.copy(),
             "model": self._model.state(),
             "learner": self._learner.state(),
@@ -569,6 +651,8 @@ class Node:
         kept.update(state["kept"])
         for name in _SAVED:
             setattr(self, name, state[name])
+        for name, default in _SAVED_IF_SET.items():
+            setattr(self, name, state.get(name, default))
         self.whole[:] = state["x"]
         self._model.restore(state["model"])
         self._model.changed()
@@ -860,6 +944,13 @@ class Node:
         self.traffic.discarded += self._merging
         self._look([request], whole_model(self.d), request.time_ns)
         values = self.x.copy() if self._merging else self._model.serve(self._rule, request.values)
+        # The network has already charged the answer the size of the request, which is a float32 model.
+        if values.itemsize < request.values.itemsize:
+            raise RunFailed(
+                f"The rule given to node.serve returns {values.dtype} values, but an answer cannot be "
+                f"smaller than its request. Return float32, or send compressed models with node.outqueue."
+            )
+        values = values.astype(np.float32, copy=False)
         return Message(self.id, request.round, 0, values, request.map_hash, self._now(), Kind.REPLY)
 
 
@@ -870,8 +961,11 @@ class LiveModel(Stateful):
     before, and the update of the training is added to that copy at the end of the window. Where none comes,
     the trained vector is the model: ``x + (y - x)`` would not be ``y`` to the bit.
 
-    Nodes are scored by their model as it was after their latest averaging, whatever the algorithm: local
-    steps on a node's own rows undo much of what averaging gained, so who is scored after them looks worse.
+    A node is evaluated with its model as it was after its latest averaging, whatever the algorithm. Local
+    steps undo much of what averaging gained, so an algorithm that was evaluated after them would look worse.
+    ``Node`` decides what counts as averaging: ``update``, an ``apply`` that follows received messages, the
+    averaging of a pair, and finding no messages. Once a node has done none of these for ``test_after``
+    rounds, the end of each round counts.
 
     Args:
         node: id of the node, for its messages.
@@ -949,6 +1043,8 @@ class LiveModel(Stateful):
         assert self._live is not None, "take_back() without begin()"
         update: FloatArray = self.x - (self._live if self._start is None else self._start)
         self.x[:] = self._live
+        if self._start is not None:  # requests were served during the training
+            self.note_average(self._live)
         self._live = self._start = None
         self.trained = True
         self.changed()
