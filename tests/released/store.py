@@ -1,9 +1,13 @@
-"""Stores what a user of this version has, for the tests of every later one (``tests/e2e/test_released.py``).
+"""Stores what a user of this version has, for the tests of later versions (``tests/e2e/test_released.py``).
 
     python -m tests.released.store VERSION.tar.xz [PROGRAM ...]
 
-PROGRAM is how ``decentral`` is called, if not so. The archive holds two runs with checkpoints, logs and
-models, one of all algorithms and one with parts of the user's own, and the documented interface.
+PROGRAM is the command that starts the released version; the default is ``decentral``. The archive holds the
+documented interface, the platform, and three runs with checkpoints, logs and models:
+
+* ``all``: every algorithm on the quadratic task.
+* ``own``: a custom task and a custom algorithm.
+* ``features``: the three training engines, TCP, mobility, privacy, adversaries and DiLoCo.
 """
 
 from __future__ import annotations
@@ -11,6 +15,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -21,7 +26,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.bench.bits import ALGORITHMS, arms
+from tests.lab.view import ROOT
+from tests.regression.cases import ALGORITHMS, configure_algorithm, format_experiment
+from tests.regression.platforms import describe_platform, pin_dispatch
+from tests.regression.runs import list_checkpoints
 
 ALL = """
 name = "all"
@@ -60,7 +68,7 @@ until_s = 0.09
 nodes = [1]
 away = true
 """
-PATIENCE = dict.fromkeys(("adpsgd", "swarm"), "request_timeout_s = 0.05")
+TIMEOUTS = {name: {"request_timeout_s": 0.05} for name in ("adpsgd", "swarm")}
 """AD-PSGD and SwarmSGD need a timeout where nodes are away."""
 OWN = """
 name = "own"
@@ -94,6 +102,66 @@ name = "DivShare"
 algorithm = { name = "divshare", recipients = 2 }
 fragments.count = 5
 data.buffers = "average"
+"""
+FEATURES = """
+name = "features"
+nodes = 6
+seeds = [1]
+target = 0.8
+topology = { name = "regular", degree = 2 }
+[data]
+name = "regression_tasks:CNN"
+partition = { name = "dirichlet", alpha = 0.5 }
+[train]
+lr = 0.02
+batch = 8
+local_steps = 2
+momentum = 0.9
+[network]
+name = "star"
+fast_mbps = 3.0
+stragglers = 2
+[compute]
+time_per_round = 0.01
+jitter = 0.2
+[run]
+max_rounds = 40
+time_limit_s = 5.0
+test_after = 10
+[checkpoint]
+every = 8
+[[arm]]
+name = "TCP"
+algorithm = { name = "divshare", recipients = 2 }
+fragments.count = 4
+network = { tcp = true, contention = "both", concurrency = "all" }
+[[arm]]
+name = "Mobility"
+algorithm = { name = "gossip", period_s = 0.01 }
+mobility = { name = "waypoint", range_m = 30.0, area_m = [60.0, 60.0], speed_mps = [20.0, 60.0] }
+[[arm]]
+name = "Privacy"
+algorithm = "dpsgd"
+privacy = { every = 8, noise = 0.1, clip_norm = 0.05, delta = 1e-3 }
+[[arm]]
+name = "Adversaries"
+algorithm = "mosaic"
+fragments.count = 4
+adversaries = { count = 1, attack = "sign_flip" }
+[[arm]]
+name = "DiLoCo"
+algorithm = "diloco"
+train.schedule = { name = "CosineAnnealingLR", T_max = 80 }
+[[arm]]
+name = "Batched"
+algorithm = "epidemic"
+data.name = "regression_tasks:MLP"
+train.compile = false
+[[arm]]
+name = "Eager"
+algorithm = "epidemic"
+data.name = "regression_tasks:BATCHNORM_MLP"
+train = { compile = false, drop_last = true }
 """
 MINE = '''"""A task and an algorithm of one's own."""
 
@@ -181,35 +249,59 @@ def options(program: Sequence[str]) -> Iterator[tuple[str, list[str]]]:
         yield command, sorted(set(re.findall(r"--[a-z][a-z-]*", done.stdout)))
 
 
+def find_machine_paths(folder: Path) -> list[str]:
+    """Return the files below ``folder`` that name the checkout, Python's folder or a temporary one."""
+    places = [f"{place}/".encode() for place in (ROOT, sys.prefix, sys.base_prefix, "/tmp", folder)]
+    files = (path for path in sorted(folder.rglob("*")) if path.is_file())
+    return [
+        str(path.relative_to(folder)) for path in files if any(map(path.read_bytes().__contains__, places))
+    ]
+
+
+def store_run(folder: Path, name: str, experiment: str, program: Sequence[str]) -> None:
+    """Run an experiment, and keep its run folder with one checkpoint per job and without the report."""
+    (folder / f"{name}.toml").write_text(experiment, encoding="utf-8")
+    environment = {**os.environ, **pin_dispatch(), "PYTHONDONTWRITEBYTECODE": "1"}
+    subprocess.run(
+        [*program, "run", f"{name}.toml", "--out", "runs"], check=True, cwd=folder, env=environment
+    )
+    (made,) = (folder / "runs").glob(f"{name}-*")
+    run = made.rename(folder / name)
+    shutil.rmtree(run / "figures")
+    (run / "report.html").unlink()
+    for job in run.glob("*/seed-1"):
+        checkpoints = list_checkpoints(job)
+        if not checkpoints:
+            sys.exit(f"{job.relative_to(folder)} ended before its first checkpoint; run this command again")
+        for other in {*(job / "checkpoints").iterdir()} - {checkpoints[0]}:
+            shutil.rmtree(other)
+    manifest = (run / "manifest.json").read_text(encoding="utf-8")
+    for place, shown in ((str(folder), "/home/user"), (sys.prefix, "/opt/decentral")):
+        manifest = manifest.replace(place, shown)
+    (run / "manifest.json").write_text(manifest, encoding="utf-8")
+
+
 def main() -> None:
-    """Run both experiments and pack what they leave."""
+    """Run the experiments and pack their run folders."""
     archive, *program = sys.argv[1:]
     program = program or ["decentral"]
+    arms = ({"name": name, **configure_algorithm(name, **TIMEOUTS.get(name, {}))} for name in ALGORITHMS)
+    experiments = {"all": ALL + format_experiment({}, arms), "own": OWN, "features": FEATURES}
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         (folder / "my_file.py").write_text(MINE, encoding="utf-8")
-        for name, text in (("all", ALL + arms(ALGORITHMS | PATIENCE)), ("own", OWN)):
-            (folder / f"{name}.toml").write_text(text, encoding="utf-8")
-            subprocess.run([*program, "run", f"{name}.toml", "--out", "runs"], check=True, cwd=folder)
-            (run,) = (folder / "runs").glob(f"{name}-*")
-            run.rename(folder / name)
-            shutil.rmtree(folder / name / "figures")
-            for job in (folder / name).glob("*/seed-1"):
-                _, *others = sorted((job / "checkpoints").iterdir())  # one, from somewhere in its middle
-                for other in others:
-                    shutil.rmtree(other)
-            (folder / name / "report.html").unlink()
-            manifest = folder / name / "manifest.json"
-            told = manifest.read_text(encoding="utf-8")
-            for place, shown in ((str(folder), "/home/user"), (sys.prefix, "/opt/decentral")):
-                told = told.replace(place, shown)
-            manifest.write_text(told, encoding="utf-8")
+        shutil.copy(ROOT / "tests" / "regression" / "tasks.py", folder / "regression_tasks.py")
+        for name, experiment in experiments.items():
+            store_run(folder, name, experiment, program)
         (folder / "runs").rmdir()
         interface = {
             "options": dict(options(program)),
             "arguments": {name: arguments(name) for name in documented()},
         }
         (folder / "interface.json").write_text(json.dumps(interface, indent=1), encoding="utf-8")
+        (folder / "platform.json").write_text(json.dumps(describe_platform(), indent=1), encoding="utf-8")
+        if found := find_machine_paths(folder):
+            sys.exit(f"These files name paths of this machine, so nothing was stored: {', '.join(found)}")
         with tarfile.open(archive, "w:xz") as packed:
             packed.add(folder, ".", filter=_nobodys)
 
