@@ -7,6 +7,7 @@ import sys
 import threading
 import warnings
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -40,6 +41,7 @@ class FinishedRun(Results):
             ConfigError: there is no such model, or its task makes no torch module.
             DataError: the data is not here.
         """
+        from decentral.launch.hosts.imports import isolated
         from decentral.launch.plan.compose import compose
         from decentral.launch.session import asked_again
         from decentral.launch.worker.learning import shards
@@ -48,15 +50,16 @@ class FinishedRun(Results):
         models = self.models(arm, seed)
         if node not in models:
             raise ConfigError(sentence("node", node, "has no model", f"use one of {ranges([*models])}"))
-        experiment, changed = asked_again(self.folder)
-        for what in changed:
-            warnings.warn(f"{what}: the module may be another one", stacklevel=2)
-        training = compose(next(each for each in experiment.arms if each.name == arm), seed).training
-        loaded = training.task.load()
-        if not isinstance(loaded, LoadedTorchTask):
-            name = training.data.name
-            raise ConfigError(f"{name} makes no torch module; run.models({arm!r}, {seed}) has its values")
-        return loaded.module(models[node], shards(training, loaded)[node]).eval()
+        with isolated():
+            experiment, changed = asked_again(self.folder)
+            for what in changed:
+                warnings.warn(f"{what}: the module may be another one", stacklevel=2)
+            training = compose(next(each for each in experiment.arms if each.name == arm), seed).training
+            loaded = training.task.load()
+            if not isinstance(loaded, LoadedTorchTask):
+                name = training.data.name
+                raise ConfigError(f"{name} makes no torch module; run.models({arm!r}, {seed}) has its values")
+            return loaded.module(models[node], shards(training, loaded)[node]).eval()
 
 
 def read(run: str | Path, *, out: str | Path = RUNS) -> FinishedRun:
@@ -106,6 +109,7 @@ def run(
         Interrupted: by Ctrl-C, or by the notebook's button to interrupt.
     """
     from decentral.launch.hosts.hosts import load_hosts
+    from decentral.launch.hosts.imports import isolated
     from decentral.launch.plan.study import load
     from decentral.launch.progress.display import make_display
     from decentral.launch.run_folder.folder import RunFolder
@@ -114,8 +118,9 @@ def run(
 
     if threading.current_thread() is not threading.main_thread():
         raise ConfigError("decentral.run heeds signals, which only the main thread gets; call it from there")
-    folder = None
+    folder, scope = None, ExitStack()
     try:
+        scope.enter_context(isolated())
         overrides = [f"{key}={_toml(value)}" for key, value in (set or {}).items()]
         if isinstance(experiment, Mapping):
             text: str | None = "".join(f"{key} = {_toml(value)}\n" for key, value in experiment.items())
@@ -123,7 +128,9 @@ def run(
         else:
             path, text = Path(experiment), None
             beside = path.parent
+        files = _class_files([experiment, set])
         loaded = load(path, overrides, seeds, source=text, beside=beside, anew=True)
+        _check_class_files(files)
         if track is not None:
             from decentral.launch.tracking import find_tracker
 
@@ -150,6 +157,7 @@ def run(
             error.add_note(f"decentral resume {folder} goes on with it, in a terminal")
         raise error.with_traceback(None) from None  # the message says all; how it came about says nothing
     finally:
+        scope.close()
         if folder is not None:
             let_go(RunFolder(folder))
 
@@ -170,6 +178,26 @@ def _executor(arms: Sequence[Arm], asked: ExecutorName | None, hosts: str | Path
             f'a file (%%writefile my_file.py) and name "my_file:{here}", or use executor="inline"'
         )
     return asked or ("processes" if here is None else "inline")
+
+
+def _class_files(value: Any) -> dict[str, str | None]:
+    """Return the file of the module of each class in ``value``, by the name that the experiment gives it."""
+    if isinstance(value, type):
+        name = json.loads(_toml(value))
+        return {name: getattr(sys.modules.get(name.partition(":")[0]), "__file__", None)}
+    items = value.values() if isinstance(value, Mapping) else value if isinstance(value, list | tuple) else ()
+    return {name: file for item in items for name, file in _class_files(item).items()}
+
+
+def _check_class_files(files: Mapping[str, str | None]) -> None:
+    """Raise ``ConfigError`` if the name of a class now leads to another file than ``_class_files`` gave."""
+    for name, file in files.items():
+        now = getattr(sys.modules.get(name.partition(":")[0]), "__file__", None)
+        if file and now and Path(file).resolve() != Path(now).resolve():
+            raise ConfigError(
+                f"the class {name} is defined in {file}, but the experiment imports {now} under the same "
+                f"name; rename one of the two files"
+            )
 
 
 def _toml(value: Any) -> str:

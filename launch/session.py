@@ -36,7 +36,7 @@ from decentral.launch.hosts.probe import facts
 from decentral.launch.hosts.remote import ENVIRONMENT, spawn
 from decentral.launch.hosts.requirements import check_facts, preflight
 from decentral.launch.hosts.spread import Spread, takers, told
-from decentral.launch.hosts.user_modules import OwnModules, admit, differences, own_modules
+from decentral.launch.hosts.user_modules import OwnModules, admit_recorded, differences, own_modules
 from decentral.launch.jobs import Jobs, made_ready
 from decentral.launch.plan.plan import check_hosts
 from decentral.launch.plan.study import Study, study_of
@@ -561,8 +561,7 @@ def _at_hand(asked: Experiment, manifest: Mapping[str, Any], folder: RunFolder) 
     Raises:
         ConfigError: a file is damaged, or a module cannot be used.
     """
-    for entry in (manifest.get("modules") or {}).values():
-        admit(asked.arms, Path(entry["folder"]))
+    admit_recorded(asked.arms, manifest)
     return with_copies(asked, manifest.get("files"), folder)
 
 

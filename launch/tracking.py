@@ -27,7 +27,8 @@ from decentral.errors import ConfigError, choose, sentence
 from decentral.files import read_json, write_whole
 from decentral.installed import page
 from decentral.launch.experiment.registry import module_of, own_class
-from decentral.launch.hosts.user_modules import add_folders, admit_module, locate
+from decentral.launch.hosts.imports import add_folders, extend_path, provides
+from decentral.launch.hosts.user_modules import locate
 from decentral.launch.progress.display import Progress, View
 from decentral.results.compare import COSTS, STATISTICS, per_seed
 from decentral.results.metrics import points
@@ -157,6 +158,10 @@ class WeightsAndBiases:
 SHIPPED: Mapping[str, type[Tracker]] = {"tensorboard": TensorBoard, "wandb": WeightsAndBiases}
 
 
+_folders: dict[str, Path | None] = {}
+"""Where each tracker of the user's was found. A resumed run searches its own folders afterwards."""
+
+
 def find_tracker(name: str, beside: Path | None = None) -> type[Tracker]:
     """A shipped tracker, or the one that ``module:Class`` names; the module may lie in ``beside``, too.
 
@@ -172,9 +177,12 @@ def find_tracker(name: str, beside: Path | None = None) -> type[Tracker]:
     if module is None:
         step = f"{choose(name, SHIPPED)}, or write my_file:MyTracker for one of your own"
         raise ConfigError(sentence("--track", name, "is not a known tracker", step))
-    if beside is not None:
-        admit_module(module.partition(".")[0], beside)
+    top, folder = module.partition(".")[0], None
+    if beside is not None and provides(beside.resolve(), top):
+        folder = beside.resolve()
+        extend_path([str(folder)])
     found = own_class("--track", name)
+    _folders[name] = folder or getattr(locate(top), "root", None)
     if not all(hasattr(found, hook) for hook in ("begin", "log", "end")):
         step = f"write one as {page('trackers.md')} shows"
         raise ConfigError(sentence("--track", name, "is no class with begin, log and end", step))
@@ -186,9 +194,8 @@ class Tracking(View):
 
     def __init__(self, run: Path, name: str) -> None:
         self._run, self._name = run, name
-        module = locate((module_of(name) or "").partition(".")[0])
         command = [sys.executable, "-P", "-m", "decentral.launch.tracking", str(run), name]
-        command += [] if module is None else [str(module.root)]
+        command += [str(folder)] if (folder := _folders.get(name)) else []
         with (run / LOG).open("ab") as log:
             self._process: subprocess.Popen[bytes] | None = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True

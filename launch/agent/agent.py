@@ -35,8 +35,9 @@ from decentral.launch.agent.trainers import Trainers
 from decentral.launch.agent.workers import Child, Events, Workers, fork, now_ms
 from decentral.launch.experiment.run import World
 from decentral.launch.experiment.sending import unpacked
+from decentral.launch.hosts.imports import add_folders
 from decentral.launch.hosts.probe import NoAddress, absolute, cpu_quota, facts, listening, usable_cores
-from decentral.launch.hosts.user_modules import SEARCH_VARIABLE, add_folders, import_here
+from decentral.launch.hosts.user_modules import SEARCH_VARIABLE, import_here
 from decentral.launch.protocol import Loaded, Piece, Refused
 from decentral.launch.run_folder.files import copied
 from decentral.launch.run_folder.folder import FolderLock, JobFolder, PrivateFolder, book_of

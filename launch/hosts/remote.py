@@ -96,7 +96,7 @@ AGENT = "decentral/launch/agent/__main__.py"
 class LocalStarter:
     """Starts agents, all on this machine with this Python and this code; one object for all hosts of a run.
 
-    They look for modules in ``folders``, after all others.
+    They look for the user's modules in ``folders``.
     """
 
     def __init__(self, folders: Sequence[str] = ()) -> None:

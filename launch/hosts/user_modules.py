@@ -1,7 +1,7 @@
 """Modules of the user's own: parts written ``module:Class`` come from them.
 
-They are found as Python finds modules, and beside the experiment file. Other hosts get those that are not
-installed, and every host says before anything is started whether it can import them.
+They are found beside the experiment file, and as Python finds modules (see ``imports``). Other hosts get
+those that are not installed, and every host says before anything is started whether it can import them.
 """
 
 from __future__ import annotations
@@ -11,20 +11,20 @@ import importlib.util
 import json
 import os
 import sys
-import sysconfig
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from decentral.errors import ConfigError, PreflightError
+from decentral.installed import is_installed
 from decentral.launch.experiment.registry import IMPORT_FAILURES, module_of
 from decentral.launch.experiment.schema import Arm
-from decentral.launch.hosts.probe import digest, distrust
+from decentral.launch.hosts.imports import loaded_from, search_order, use_folders
+from decentral.launch.hosts.probe import digest
 
 SEARCH_VARIABLE = "DECENTRAL_MODULES"
-"""Environment variable of an agent: JSON list of folders in which modules are looked for last."""
-_INSTALLED = {Path(sysconfig.get_path(which)) for which in ("purelib", "platlib", "stdlib")}
+"""Environment variable of an agent: JSON list of the folders with the user's modules, in search order."""
 
 
 @dataclass(frozen=True)
@@ -76,17 +76,9 @@ def own_modules(arms: Iterable[Arm]) -> OwnModules:
     imports = tuple(sorted(named_modules(arms)))
     tops = {module.partition(".")[0] for module in imports}
     roots = {module.root for module in map(locate, tops) if module is not None and module.files}
-    for name, loaded in list(sys.modules.items()):
-        if "." not in name and name not in ("__main__", "decentral") and _home(loaded) in roots:
-            tops.add(name)
-    found = (locate(name) for name in sorted(tops))
-    return OwnModules(tuple(module for module in found if module is not None), imports)
-
-
-def _home(module: Any) -> Path | None:
-    """The folder that a loaded module or package lies in."""
-    file = getattr(module, "__file__", None)
-    return file and Path(file).parents[hasattr(module, "__path__")]
+    found = filter(None, map(locate, sorted(tops | loaded_from(roots))))
+    # Agents and resumed runs search the folders in the order of this list.
+    return OwnModules(tuple(sorted(found, key=lambda module: search_order(module.root))), imports)
 
 
 def named_modules(arms: Iterable[Arm]) -> set[str]:
@@ -99,17 +91,17 @@ def named_modules(arms: Iterable[Arm]) -> set[str]:
 
 
 def locate(name: str) -> Module | None:
-    """The module ``name``, which has no dots; None: there is none."""
+    """Return a top-level module or a module of decentral, or None if it has no file."""
     try:
         spec = importlib.util.find_spec(name)
     except (ImportError, ValueError):  # the latter: of a module that is no file's
         return None
-    if spec is None:
+    if spec is None or not (spec.has_location or spec.submodule_search_locations):
         return None
     inside = next(iter(spec.submodule_search_locations or ()), None)
-    place = Path(inside or spec.origin or "/")
+    place = Path(inside or str(spec.origin))
     root = place.parent
-    if root in _INSTALLED:
+    if is_installed(place) and not name.startswith("decentral."):
         return Module(name, root)
     files = files_of(place)
     return Module(name, root, tuple(files), digest({str(root): files}))
@@ -130,37 +122,34 @@ def files_of(place: Path) -> list[str]:
     return sorted(found)
 
 
-def admit(arms: Iterable[Arm], folder: Path) -> None:
-    """``admit_module`` for every module that parts name."""
-    for name in sorted({module.partition(".")[0] for module in named_modules(arms)}):
-        admit_module(name, folder)
+def admit(arms: Iterable[Arm], *folders: Path, sweep: object = None, anew: bool = False) -> None:
+    """Make the modules that ``arms`` and the values of a ``sweep`` name importable. See ``use_folders``."""
+    modules = named_modules(arms) | _modules_in(sweep)
+    use_folders({module.partition(".")[0] for module in modules}, folders, anew=anew)
 
 
-def admit_module(name: str, folder: Path) -> None:
-    """Let the module ``name`` be found in ``folder`` if it is found nowhere else.
+def _modules_in(value: object) -> set[str]:
+    """Return the module of every ``module:Class`` in a TOML value."""
+    if isinstance(value, dict | list | tuple):
+        return set[str]().union(*map(_modules_in, value.values() if isinstance(value, dict) else value))
+    return {module} if isinstance(value, str) and (module := module_of(value)) else set()
 
-    The folder comes last, so that nothing in it takes the place of another module.
+
+def admit_recorded(arms: Iterable[Arm], manifest: Mapping[str, Any]) -> None:
+    """Make the modules that ``arms`` name importable from the folders that a run's ``manifest`` records.
 
     Raises:
-        ConfigError: it is there, and other users can change what lies there.
+        ConfigError: other users can change such a folder, and Python finds the modules nowhere else.
     """
-    folder = folder.resolve()
-    there = next((path for path in (folder / f"{name}.py", folder / name) if path.exists()), None)
-    if there is None or locate(name) is not None:
-        return
-    if (why := distrust(str(there))) is not None:
-        raise ConfigError(
-            f"module {name} lies in {folder}, where others may change it: {why}; chmod go-w it, or move it"
-        )
-    add_folders([str(folder)])
-
-
-def forget(arms: Iterable[Arm]) -> None:
-    """Have the modules of ``arms`` imported anew: a notebook lives longer than what its files hold."""
-    own = {module.name for module in own_modules(arms).modules if module.files}
-    for name in [name for name in sys.modules if name.partition(".")[0] in own]:
-        del sys.modules[name]
-    importlib.invalidate_caches()
+    recorded = manifest.get("modules") or {}
+    names = {module.partition(".")[0] for module in named_modules(arms)} - {"__main__"}
+    try:
+        use_folders({*names, *recorded}, [Path(entry["folder"]) for entry in recorded.values()])
+    except ConfigError:
+        # The user may have a copy of somebody else's modules. `differences` reports a copy that differs.
+        use_folders(names, ())
+        if not all(map(locate, names)):
+            raise
 
 
 def differences(manifest: Mapping[str, Any], own: OwnModules) -> list[str]:
@@ -181,12 +170,6 @@ def folder_variables(folders: Sequence[str], data: str | None, cache: str | None
     modules = json.dumps([*folders], ensure_ascii=False) if folders else None
     variables = {SEARCH_VARIABLE: modules, "DECENTRAL_DATA": data, "DECENTRAL_CACHE": cache}
     return {name: value for name, value in variables.items() if value is not None}
-
-
-def add_folders(folders: Iterable[str]) -> None:
-    """Have modules looked for in ``folders`` too, after all others."""
-    sys.path += [folder for folder in folders if folder not in sys.path]
-    importlib.invalidate_caches()
 
 
 def import_here(modules: Iterable[str]) -> None:

@@ -17,7 +17,7 @@ from decentral.launch.experiment.rules import check_counts
 from decentral.launch.experiment.run import Run
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.experiment.sweep import expanded, tuning
-from decentral.launch.hosts.user_modules import admit, forget
+from decentral.launch.hosts.user_modules import admit
 from decentral.launch.plan.compose import Once, compose
 from decentral.launch.plan.refusals import attempt, judge_arms, of_seeds, users_code
 from decentral.launch.plan.traffic import SAMPLED_FRAGMENTS, SAMPLED_NODES, sent
@@ -99,17 +99,15 @@ def load(
         path, overrides, seeds, small, source: as for ``decentral.launch.experiment.document.read``.
         trained: False: no arm trains, and no data set is needed.
         beside: where modules of the user's own may lie; None: in the folder of the file.
-        anew: import these as they are now, also where they have been imported before.
+        anew: import these again even if they are unchanged, so that they read their data files again.
 
     Raises:
         ConfigError: anything in it is impossible: all problems at once.
         DataError: data is missing.
     """
     draft = read(path, overrides, seeds, small=small, source=source)
-    if beside is not None or path.is_file():
-        admit(draft.arms, beside or path.parent)
-    if anew:
-        forget(draft.arms)
+    folders = [beside or path.parent] if beside is not None or path.is_file() else []
+    admit(draft.arms, *folders, sweep=draft.sweep, anew=anew)
     experiment = expanded(draft)
     return study_of(experiment if trained else untrained(experiment))
 

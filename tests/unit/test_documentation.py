@@ -155,6 +155,9 @@ def test_examples_work(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
             names = vars(importlib.import_module(name[1].removesuffix(".py")))
         else:
             exec(code, names)
+            if "__file__" in names:  # validate reads the file, not the module in memory
+                with open(names["__file__"], "a", encoding="utf-8") as module_file:
+                    module_file.write(code)
     (tmp_path / "base.toml").write_text(BASE, encoding="utf-8")
     try:
         for name, overrides in experiments:
