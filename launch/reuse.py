@@ -7,30 +7,25 @@ of packages, and processors. Those whose results depend on real time have no equ
 
 from __future__ import annotations
 
-import ast
 import hashlib
 import json
 import os
 import shutil
 import sys
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import is_dataclass, replace
-from functools import cache
-from operator import itemgetter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from types import ModuleType
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from decentral.files import read_json
-from decentral.installed import PACKAGE
+from decentral.installed import PACKAGE, recorded_files
+from decentral.launch.content_digest import Unreadable, content_digest
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.schema import Arm
+from decentral.launch.hosts.imports import imports_of
 from decentral.launch.hosts.probe import digest, python_and_packages
 from decentral.launch.hosts.software import code_of_agents
-from decentral.launch.hosts.user_modules import locate, named_modules
+from decentral.launch.hosts.user_modules import Module, locate, named_modules
 from decentral.launch.run_folder.files import contents, renamed
 from decentral.launch.run_folder.folder import CHECKPOINTS, HELD, TUNING, JobFolder
 from decentral.launch.run_folder.manifest import HostFacts, Job
@@ -47,17 +42,28 @@ _BY_FILE = ("decentral.nodes", "decentral.topologies")
 """Packages of which only what an arm uses decides what comes out; elsewhere any line of ours may."""
 
 
-def identified(jobs: Sequence[Job], hosts: HostFacts) -> list[Job]:
-    """``jobs``, which are checked, with their identities: two hashes, of the code and of all else."""
-    tasks: dict[str, str] = {}
-    arms: dict[str, str] = {}
+def identified(jobs: Sequence[Job], hosts: HostFacts, note: Callable[[str], None] | None = None) -> list[Job]:
+    """Return the checked ``jobs`` with their identities: a hash of the code and a hash of everything else.
+
+    A job whose data cannot be read completely gets no identity, so it is never reused. ``note`` is told why.
+    """
+    digests: dict[object, str] = {}
+    arms: dict[str, str | None] = {}
     codes: dict[frozenset[str], str] = {}
+    causes = set[str]()
     for job in jobs:
-        if job.arm.name not in arms:
-            arms[job.arm.name] = _settings(job, tasks, hosts)
+        if job.arm.name not in arms and not job.run.real:
+            try:
+                arms[job.arm.name] = _settings(job, digests, hosts)
+            except Unreadable as error:
+                arms[job.arm.name] = None
+                causes.add(str(error))
+    if note is not None:
+        for cause in sorted(causes):
+            note(f"NOTE: runs are not reused, because a change of their data would go unnoticed: {cause}")
     return [
         job
-        if job.run.real
+        if job.run.real or arms[job.arm.name] is None
         else replace(job, identity=f"{_known(job.arm, codes)}-{_hash([arms[job.arm.name], job.seed])}")
         for job in jobs
     ]
@@ -83,66 +89,35 @@ def _known(arm: Arm, codes: dict[frozenset[str], str]) -> str:
     return codes[parts]
 
 
-def _settings(job: Job, tasks: dict[str, str], hosts: HostFacts) -> str:
+def _settings(job: Job, digests: dict[object, str], hosts: HostFacts) -> str:
+    """Return a hash of all but the code that determines the arm of ``job``. ``digests`` is a cache."""
     arm = job.arm
     files = {path: hashlib.sha256(content).hexdigest() for path, content in contents(arm).items()}
     table = renamed(arm, files).model_dump(mode="json", exclude=_WITHOUT_EFFECT)
     training = job.run.training
-    task = training.task
-    if (key := repr(task)) not in tasks:
-        tasks[key] = "" if training.untrained else _held(vars(task.load()))
-    own = {name: _held(sys.modules.get(name)) for name in sorted(named_modules([arm]))}
+    task = arm.data.name, repr(training.task)  # tasks of two modules can have the same repr
+    if task not in digests:
+        loaded = None if training.untrained else training.task.load()
+        digests[task] = content_digest({f"task {arm.data.name}": (job.run.world.outline, loaded)}, files)
+    own = _own_objects(arm)
+    if (names := tuple(own)) not in digests:
+        digests[names] = content_digest(own)
     # GPUs are not among what is known of hosts; those of one host stay the same.
     machines = {name if arm.train.device != "cpu" else known["cpu"] for name, known in hosts.items()}
-    return _hash([table, tasks[key], own, sorted(machines), python_and_packages()])
+    return _hash([table, digests[task], digests[names], sorted(machines), python_and_packages()])
 
 
 def _hash(value: Any) -> str:
     return hashlib.blake2b(json.dumps(value, sort_keys=True).encode(), digest_size=12).hexdigest()
 
 
-def _held(value: Any) -> str:
-    """Digest of all arrays, numbers and texts in ``value``, as deep as they lie; not of models."""
-    found, seen = hashlib.blake2b(digest_size=12), set[int]()
-
-    def walk(value: Any) -> None:
-        if type(value).__module__ == "torch" and hasattr(value, "numpy"):
-            value = value.detach().cpu().numpy()
-        if isinstance(value, np.ndarray) and value.dtype != object:
-            found.update(f"{value.dtype}{value.shape}".encode())
-            found.update(np.ascontiguousarray(value).reshape(-1).view(np.uint8).data)
-        elif value is None or isinstance(value, str | bytes | int | float):
-            found.update(repr(value).encode())
-        elif id(value) not in seen:
-            seen.add(id(value))
-            for each in _inside(value):
-                walk(each)
-
-    walk(value)
-    return found.hexdigest()
-
-
-def _inside(value: Any) -> Iterable[Any]:
-    if isinstance(value, Mapping):
-        named = {str(key): each for key, each in value.items() if not str(key).startswith("__")}
-        return [each for item in sorted(named.items(), key=itemgetter(0)) for each in item]
-    if isinstance(value, list | tuple):
-        return value
-    if isinstance(value, ModuleType):
-        return [vars(value)] if _is_own(value.__name__.partition(".")[0]) else ()
-    ours = type(value).__module__.partition(".")[0] in ("decentral", "torch")
-    if callable(value) or (ours and not is_dataclass(value)) or not hasattr(value, "__dict__"):
-        return ()
-    return [vars(value)]
-
-
-@cache
-def _is_own(top: str) -> bool:
-    """Whether the module ``top`` is the user's: neither installed nor of this project."""
-    if top == "decentral" or top in sys.stdlib_module_names:
-        return False
-    module = locate(top)
-    return module is not None and bool(module.files)
+def _own_objects(arm: Arm) -> dict[str, object]:
+    """Return the modules that ``arm`` names. Of a script or notebook, only the named objects count."""
+    found: dict[str, object] = {name: sys.modules.get(name) for name in named_modules([arm]) - {"__main__"}}
+    for part in [*arm.parts.values(), *([arm.adversaries.attack] if arm.adversaries else [])]:
+        if registry.module_of(part.name) == "__main__":
+            found[part.name] = getattr(sys.modules["__main__"], part.name.partition(":")[2])
+    return dict(sorted(found.items()))
 
 
 def code_of(arm: Arm) -> str:
@@ -161,25 +136,18 @@ def code_of(arm: Arm) -> str:
             continue
         found[name] = None
         if (module := locate(name)) is not None:
-            installed = str(getattr(sys.modules.get(name), "__version__", None))
-            found[name] = module.digest or installed
+            found[name] = module.digest or _version(module)
             for file in module.files:
-                waiting += _imported(module.root / file) if file.endswith(".py") else ()
+                waiting += imports_of(module.root / file) if file.endswith(".py") else ()
     return _hash(found)
 
 
-def _imported(file: Path) -> set[str]:
-    """Modules that ``file`` imports anywhere."""
-    found = set[str]()
-    with suppress(SyntaxError, ValueError):  # a file beside it, which nobody can import
-        for node in ast.walk(ast.parse(file.read_bytes())):
-            if isinstance(node, ast.Import):
-                found |= {alias.name for alias in node.names}
-            elif isinstance(node, ast.ImportFrom) and not node.level and node.module:
-                found |= {node.module}
-                if node.module in _BY_FILE:
-                    found |= {f"{node.module}.{alias.name}" for alias in node.names}
-    return found
+def _version(module: Module) -> str:
+    """Return a text that changes when the installed ``module`` is upgraded. Its files are not read."""
+    recorded = recorded_files(module.root, module.name) or recorded_files(module.root, f"{module.name}.py")
+    if checksums := [line for line in recorded if b",sha256=" in line]:
+        return hashlib.sha256(b"".join(checksums)).hexdigest()
+    return str(getattr(sys.modules.get(module.name), "__version__", None))
 
 
 class Finished(NamedTuple):

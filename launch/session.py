@@ -215,8 +215,9 @@ def _begin(
             kept = copied(found, folder.path / "files")
             copies = {path: str(folder.path / entry["copy"]) for path, entry in kept.items()}
             runs = [moved(run, copies) for run in study.runs]
-            jobs = identified(jobs_of(runs, experiment.arms, folder), session.hosts)
             reuse = bool(experiment.sweep) if options.reuse is None else options.reuse
+            explain = display.note if reuse else None
+            jobs = identified(jobs_of(runs, experiment.arms, folder), session.hosts, explain)
             manifest = Manifest.begun(
                 experiment,
                 folder,

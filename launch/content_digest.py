@@ -1,0 +1,295 @@
+"""A digest of everything that Python objects hold: data, and the code of the user's functions and classes.
+
+Objects are taken apart as ``copy`` and ``pickle`` do it, through ``__reduce_ex__``. Modules, classes and
+functions of installed packages count by name only. Whatever cannot be read raises ``Unreadable``, so two
+objects with different content never get the same digest. The reverse is not promised: equal objects that hold
+a counter or an address get different digests, which only costs a run that could have been reused.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import dis
+import gc
+import hashlib
+import io
+import sys
+import threading
+import warnings
+import weakref
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache
+from pathlib import PurePath
+from types import CodeType, FunctionType, GeneratorType, MappingProxyType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+from numpy.lib.npyio import NpzFile
+
+from decentral import AnyArray
+from decentral.launch.experiment.registry import IMPORT_FAILURES
+from decentral.launch.hosts.imports import is_users_module, namespace
+from decentral.launch.hosts.user_modules import locate
+
+_CHUNK = 1 << 20
+"""Number of array elements that are copied at a time."""
+_HEAP_TYPE = 1 << 9
+"""The bit of ``type.__flags__`` that every class written in Python has."""
+_LOCKS = (type(threading.Lock()), type(threading.RLock()))
+_VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
+_CACHED_FUNCTION = type(cache(len))
+
+
+class Unreadable(Exception):
+    """An object does not reveal its content. The message says which object."""
+
+
+def content_digest(named: Mapping[str, object], aliases: Mapping[str, str] | None = None) -> str:
+    """Return a digest of the objects in ``named`` that is the same in every process.
+
+    Args:
+        named: the objects, each with a name for messages.
+        aliases: replacements for strings and paths, such as a file's checksum for its location.
+
+    Raises:
+        Unreadable: an object, such as an open database, does not reveal its content.
+    """
+    digest, aliases = hashlib.blake2b(digest_size=12), aliases or {}
+    seen: dict[int, tuple[int, object]] = {}  # holds each object, so that its id is not used again
+    stack: list[tuple[str, Iterator[Any]]] = [
+        (name, iter([value])) for name, value in reversed([*named.items()])
+    ]
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        while stack:
+            where, values = stack[-1]
+            for value in values:
+                kind = type(value)  # a proxy may misreport its __class__, so isinstance is avoided
+                if kind is str or issubclass(kind, PurePath):
+                    digest.update(ascii(aliases.get(str(value), str(value))).encode())
+                elif value is None or kind in (bool, float, complex):
+                    digest.update(b"%a," % (value,))
+                elif kind is int:
+                    digest.update(b"i%x," % value)
+                elif kind is bytes:
+                    digest.update(b"b%d:" % len(value))
+                    digest.update(value)
+                elif kind is _Variable:
+                    stack.append((value.name, iter([value.name, value.value])))
+                    break
+                elif id(value) in seen:
+                    digest.update(b"@%d," % seen[id(value)][0])
+                else:
+                    seen[id(value)] = len(seen), value
+                    digest.update(f"({kind.__qualname__} ".encode())
+                    stack.append((where, _guarded(value, where)))
+                    break
+            else:
+                digest.update(b")")
+                stack.pop()
+    return digest.hexdigest()
+
+
+class _Variable:
+    """A variable of a module. Its name appears in messages."""
+
+    def __init__(self, name: str, value: object) -> None:
+        self.name, self.value = name, value
+
+
+def _guarded(value: object, where: str) -> Iterator[Any]:
+    try:
+        yield from _parts(value)
+    except IMPORT_FAILURES as error:  # an object's own methods may raise anything
+        raise Unreadable(f"{where} holds a {type(value).__name__}, whose content cannot be read") from error
+
+
+def _parts(value: Any) -> Iterable[Any]:  # noqa: PLR0911  one return for each kind of object
+    """Return the objects that determine ``value``."""
+    kind, torch = type(value), sys.modules.get("torch")
+    if kind in (list, tuple, *_VIEWS):
+        return list(value)
+    if kind in (set, frozenset):
+        return sorted(value, key=repr)
+    if kind in (dict, MappingProxyType):
+        return [each for item in value.items() for each in item]
+    if issubclass(kind, dict):  # not through its own items(), which may load something for every key
+        items = (OrderedDict if issubclass(kind, OrderedDict) else dict).items(value)
+        return [kind, [*items], object.__getstate__(value), _attribute(value, "default_factory")]
+    if issubclass(kind, np.ndarray):
+        return _array_parts(value)
+    if torch is not None and issubclass(kind, torch.Tensor):
+        return _tensor_parts(value, torch)
+    if issubclass(kind, ModuleType):
+        return _module_parts(value)
+    if issubclass(kind, type):
+        return _class_parts(value)
+    if kind is FunctionType:
+        return _function_parts(value)
+    return _object_parts(value)
+
+
+def _object_parts(value: Any) -> Iterable[Any]:  # noqa: PLR0911  one return for each kind of object
+    kind: Any = type(value)
+    if kind is CodeType:
+        arguments = value.co_argcount, value.co_kwonlyargcount, value.co_flags, value.co_varnames
+        return [value.co_code, value.co_exceptiontable, *arguments, value.co_names, *value.co_consts]
+    if kind in (MethodType, staticmethod, classmethod):
+        return [value.__func__, getattr(value, "__self__", None)]
+    if kind is property:
+        return [value.fget, value.fset]
+    if kind is _CACHED_FUNCTION and not _is_library(value.__wrapped__):
+        return gc.get_referents(value)  # the function, and the results that it has cached
+    if issubclass(kind, weakref.ref):
+        return [value()]
+    if kind is memoryview:
+        return [value.format, value.shape, value.tobytes()]
+    if kind is NpzFile:
+        return () if value.zip is None else [each for item in value.items() for each in item]
+    if _is_empty(value):
+        return ()
+    registered = copyreg.dispatch_table.get(kind)
+    reduced: Any = registered(value) if registered else kind.__reduce_ex__(value, 4)
+    if isinstance(reduced, str):  # a global, such as a built-in function
+        return [kind, _attribute(value, "__module__"), reduced, _attribute(value, "__dict__") or None]
+    # A class of the user's may leave attributes out when it is pickled.
+    attributes = None if _is_library(kind) else object.__getstate__(value)
+    return [kind, *reduced[:3], *(list(items or ()) for items in reduced[3:5]), attributes]
+
+
+def _is_empty(value: Any) -> bool:
+    """Return whether ``value`` is a handle from which no data can come."""
+    if issubclass(type(value), io.IOBase):
+        return bool(value.closed or not value.readable())
+    return type(value) in _LOCKS or (type(value) is GeneratorType and value.gi_frame is None)
+
+
+def _attribute(value: object, name: str) -> Any:
+    """Return an attribute of ``value`` without calling its ``__getattr__``, or None if there is none."""
+    with suppress(AttributeError):
+        return object.__getattribute__(value, name)
+    return None
+
+
+def _array_parts(value: AnyArray) -> Iterator[Any]:
+    array = np.asarray(value)
+    yield from (str(array.dtype), *array.shape)
+    flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
+    for start in range(0, array.size, _CHUNK):
+        chunk = flat[start : start + _CHUNK]
+        yield from chunk.tolist() if array.dtype.hasobject else [chunk.tobytes()]
+    if type(value) not in (np.ndarray, np.memmap):  # for example, the mask of a masked array
+        yield from (type(value), _attribute(value, "__dict__"))
+
+
+def _tensor_parts(tensor: Any, torch: ModuleType) -> Iterator[Any]:
+    yield from (type(tensor), str(tensor.dtype), str(tensor.layout), tensor.requires_grad)
+    if tensor.is_nested:
+        yield from tensor.detach().unbind()
+        return
+    yield vars(tensor)
+    if isinstance(tensor, torch.nn.parameter.UninitializedTensorMixin):
+        return
+    tensor = tensor.detach()
+    yield from tensor.shape
+    if tensor.is_meta:
+        return
+    if tensor.is_quantized:
+        yield tensor.dequantize()
+    elif tensor.is_mkldnn:
+        yield tensor.to_dense()
+    elif tensor.layout != torch.strided:
+        entries = tensor.to_sparse_coo().coalesce()
+        yield from (entries.indices(), entries.values())
+    else:  # as bytes, because numpy has no bfloat16
+        values = tensor.cpu().resolve_conj().resolve_neg()
+        yield from _array_parts(values.unsqueeze(-1).view(torch.uint8).numpy())
+
+
+def _module_parts(module: ModuleType) -> Iterator[Any]:
+    variables = namespace(module)
+    yield variables.get("__name__")
+    if is_users_module(module) or _is_made_by_hand(variables):
+        yield from _variables(variables, sorted(name for name in variables if _counts(name, variables[name])))
+    else:
+        yield str(variables.get("__version__"))
+
+
+def _is_made_by_hand(variables: Mapping[str, Any]) -> bool:
+    """Return whether a module was created with ``types.ModuleType`` and belongs to no imported package."""
+    top = namespace(sys.modules.get(str(variables.get("__name__")).partition(".")[0]))
+    return variables.get("__spec__") is None and top.get("__spec__") is None
+
+
+def _variables(variables: Mapping[str, Any], names: Iterable[str]) -> list[_Variable]:
+    module = variables.get("__name__")
+    return [_Variable(f"{module}.{name}", variables[name]) for name in names if name in variables]
+
+
+def _counts(name: str, value: object) -> bool:
+    """Return whether an attribute of a module or class is the user's, and not Python's bookkeeping."""
+    special = name == "_abc_impl" or (name.startswith("__") and name.endswith("__"))
+    return not special or type(value) in (FunctionType, staticmethod, classmethod, property)
+
+
+def _is_library(value: Any) -> bool:
+    """Return whether a class or function is defined by an installed package or by decentral."""
+    if type(value) is FunctionType:
+        module = sys.modules.get(value.__globals__.get("__name__", ""))
+        return namespace(module) is value.__globals__ and not is_users_module(module)
+    if not issubclass(type(value), type) or not value.__flags__ & _HEAP_TYPE:
+        return True
+    # make_dataclass and the like create the user's classes in the name of another module.
+    made = value.__module__ in ("types", "abc") and not _has_name(value)
+    module = sys.modules.get(value.__module__)
+    return not made and not is_users_module(module) and (module is not None or _is_native(value))
+
+
+def _is_native(cls: type) -> bool:
+    return not any(type(value) is FunctionType for value in vars(cls).values())
+
+
+def _has_name(value: Any) -> bool:
+    """Return whether ``value`` can be imported by its name."""
+    return namespace(sys.modules.get(value.__module__)).get(value.__qualname__) is value
+
+
+def _class_parts(cls: type) -> Iterator[Any]:
+    yield from (cls.__module__, cls.__qualname__)
+    if not _is_library(cls):
+        yield from (type(cls), *cls.__bases__)
+        yield {name: value for name, value in vars(cls).items() if _counts(name, value)}
+
+
+def _function_parts(function: FunctionType) -> Iterator[Any]:
+    variables, library = function.__globals__, _is_library(function)
+    yield from (variables.get("__name__"), function.__code__.co_qualname)
+    if library and _has_name(function) and not is_users_module(sys.modules.get(function.__module__)):
+        return
+    yield from (function.__defaults__, function.__kwdefaults__, vars(function))
+    for cell in function.__closure__ or ():
+        yield gc.get_referents(cell)  # empty if the variable has no value
+    if library:  # a decorator or factory made it, so its closure may hold the user's data
+        return
+    yield function.__code__
+    used = list(_instructions(function.__code__))
+    names = sorted({each.argval for each in used if each.opname in ("LOAD_GLOBAL", "LOAD_NAME")})
+    yield from _variables(variables, names)
+    # A notebook also holds its history and results, so only the variables that the function names count.
+    module = sys.modules.get(variables.get("__name__", ""))
+    in_module = namespace(module) is variables
+    if {"globals", "eval"} & {*names} or (in_module and variables["__name__"] != "__main__"):
+        yield module if in_module else variables
+    for name in sorted({each.argval.partition(".")[0] for each in used if each.opname == "IMPORT_NAME"}):
+        if name and name != "decentral" and (found := locate(name)) is not None and found.files:
+            yield from (found.digest, sys.modules.get(name))
+
+
+def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
+    """Return the instructions of ``code`` and of the functions that it defines."""
+    yield from dis.get_instructions(code)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _instructions(constant)
