@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable
 from functools import partial
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -25,6 +26,8 @@ _SAMPLE = 8
 """The number of samples from which a step is recorded, and on which a shipped model is checked."""
 _EVALUATION_BATCH = 32
 """Samples in a forward pass of compiled code, few enough to stay in the processor's cache."""
+_trials: WeakKeyDictionary[Findings, dict[Hashable, str | None]] = WeakKeyDictionary()
+"""The outcomes of each model's trials: a process runs each once, however often it loads the task."""
 
 
 class FastEngines:
@@ -102,7 +105,7 @@ class FastEngines:
         return None
 
     def _once(self, key: Hashable, trial: Callable[[], str | None]) -> str | None:
-        trials, key = self._findings.trials, (key, self._model.shapes, self._model.device)
+        trials, key = _trials.setdefault(self._findings, {}), (key, self._model.shapes, self._model.device)
         if key not in trials:
             try:
                 with one_thread():

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from decentral.tasks.flat_model import UserCode
 
@@ -20,7 +19,6 @@ class Findings:
         needs_eager: why only the eager engine may run the model; None if no reason was found.
         needs_whole_batch: why the batched engine, which computes the loss sample by sample, may not train it.
         per_sample: whether, in evaluation mode, a sample's output does not depend on the rest of its batch.
-        trials: the outcomes of trials of faster engines, so that a process runs each trial once.
     """
 
     statistics: tuple[str, ...] = ()
@@ -29,7 +27,6 @@ class Findings:
     needs_eager: str | None = None
     needs_whole_batch: str | None = None
     per_sample: bool = True
-    trials: dict[Hashable, str | None] = field(default_factory=dict)
 
     @property
     def shipped(self) -> bool:

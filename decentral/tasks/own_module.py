@@ -14,6 +14,9 @@ from decentral.tasks.generators import preserved, reseed
 from decentral.tasks.own_errors import refusing
 from decentral.tasks.python_state import Snapshot, memory_groups
 
+_built: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
+"""The trained parameters of all modules that were built, by their id."""
+
 
 class ModuleFactory:
     """Calls the user's ``model``. Its initial values depend only on the seed of torch's global generator.
@@ -33,8 +36,7 @@ class ModuleFactory:
         self._model, self._example = model, example
         reachable = Snapshot({"model": model})
         self._generators = [*reachable.generators.values()]
-        self._globals = {id(value): value for _, value in reachable.unregistered}
-        self._built: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
+        self._globals = [value for _, value in reachable.unregistered]
 
     def __call__(self) -> nn.Module:
         """Return a new module.
@@ -51,7 +53,7 @@ class ModuleFactory:
         if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
             with refusing("the model fails", "correct it"), torch.no_grad(), in_mode(module, training=False):
                 module(self._example(module))
-        _own_the_memory(module, self._globals)
+        _own_the_memory(module, set(map(id, self._globals)))
         return module
 
     def _check(self, module: object) -> None:
@@ -63,12 +65,12 @@ class ModuleFactory:
             found = "whose parameters are all frozen" if list(module.parameters()) else "without parameters"
             raise ConfigError(f"model() gives a {kind} {found}; add a layer that is trained")
         for name, value in trained.items():
-            if self._built.get(id(value)) is value:
+            if _built.get(id(value)) is value:
                 raise ConfigError(
                     f"model() returns the same parameter {name} in every call, but every seed needs a new "
                     f"one; create the layer inside model(), or return copy.deepcopy of the module"
                 )
-            self._built[id(value)] = value
+            _built[id(value)] = value
 
 
 def _own_the_memory(module: nn.Module, existing: Container[int]) -> None:

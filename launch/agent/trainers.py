@@ -254,7 +254,7 @@ class Keeper:
         self._jobs[order.job] = _Job(
             news=News(order, Path(os.devnull), learning.common_scores, trainer.state, slots),
             trainer=trainer,
-            kind=repr((asked.task, asked.sgd)),
+            kind=repr((asked.task_key, asked.sgd, type(learning.learner(0)))),
             devices=found,
             goes_on=asked.run.on_node_failure == "continue",
         )

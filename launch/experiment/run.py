@@ -33,6 +33,7 @@ from decentral.simulation.compute import ComputeModel
 from decentral.simulation.network import NetworkModel
 from decentral.simulation.timeline import Timeline
 from decentral.tasks.base import Outline, Partitioner, Sgd, Task, batch_sizes
+from decentral.tasks.exchanged_means import WithMeans
 from decentral.tasks.synthetic import Untrained
 from decentral.topology.graphs import Topology
 
@@ -67,6 +68,15 @@ class Training:
     @cached_property
     def sgd(self) -> Sgd:
         return self.train.sgd
+
+    @property
+    def task_key(self) -> str:
+        """A key under which a process may cache what it computes for the task.
+
+        The task's ``repr`` is not enough: classes from two files, or two versions of a file, can share it.
+        """
+        task = self.task.task if isinstance(self.task, WithMeans) else self.task
+        return f"{id(type(task)):x} {self.task} {self.train.compile}"
 
     def steps(self, rows: int) -> int:
         """H of a node that has ``rows`` rows: as given, or epochs of as many steps as batches."""

@@ -216,7 +216,7 @@ def load_task(training: Training, tasks: dict[str, LoadedTask]) -> LoadedTask:
     Raises:
         DataError: its data is missing or damaged.
     """
-    key = f"{training.task} {training.train.compile}"
+    key = training.task_key
     if key not in tasks:
         loaded = tasks[key] = training.task.load()
         if isinstance(loaded, Compilable):
@@ -413,7 +413,7 @@ def _step_ns(learning: LocalLearning) -> float:
     """
     training, node = learning.training, int(np.argmax(learning.rows))
     sgd = training.sgd
-    key = f"{training.task} {training.train.compile}", repr(sgd)
+    key = training.task_key, repr(sgd)
     if key in _measured:
         return _measured[key]
     learner, steps = learning.learner(node), learning.steps[node]
@@ -564,7 +564,7 @@ def fingerprint(learning: LocalLearning) -> Fingerprint:
     """
     training, sgd = learning.training, learning.training.sgd
     check_compiled(training)
-    key = repr((training.task, sgd))
+    key = repr((training.task_key, sgd))
     if key not in _warmed_up:
         _warmed_up[key] = warm_up(learning.loaded, sgd)
     digest = hashlib.blake2b(digest_size=8)

@@ -2,6 +2,8 @@
 
 import json
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -229,3 +231,57 @@ def test_initial_weights_depend_on_the_seed_alone():
     loaded.learner(np.arange(66), Sgd(lr=0.1, batch=8, clip_norm=1.0)).train(2, np.random.default_rng(0))
     assert start.tolist() == [1, 1]
     assert loaded.initial(1).tolist() == first.tolist() != loaded.initial(2).tolist()
+
+
+def test_a_longer_sweep_reuses_the_runs_of_a_users_model(tmp_path):
+    """The trials for the new batch size must not change what identifies the earlier runs."""
+    (path := tmp_path / "sweep.toml").write_text(EXPERIMENT.partition("[[arm]]")[0] + "[sweep]\n")
+    reused = []
+    for batches in ([11, 3], [11, 3, 33]):
+        path.write_text(path.read_text().partition('"train.batch"')[0] + f'"train.batch" = {batches}\n')
+        command = [
+            sys.executable,
+            "-m",
+            "decentral",
+            "run",
+            path,
+            "--executor=inline",
+            "--no-report",
+            "--out=runs",
+        ]
+        subprocess.run(command, cwd=tmp_path, check=True, capture_output=True)
+        manifest = max(tmp_path.glob("runs/*/manifest.json"), key=lambda each: each.stat().st_mtime_ns)
+        reused.append([job["taken_from"] is not None for job in json.loads(manifest.read_text())["jobs"]])
+    assert reused == [[False, False], [True, True, False]]
+
+
+def test_tasks_of_two_files_with_the_same_class_name_are_kept_apart(tmp_path):
+    for name, rows in (("first_task", 100), ("second_task", 200)):
+        (tmp_path / f"{name}.py").write_text(SUBSET.format(rows=rows))
+    text = EXPERIMENT.partition("[[arm]]")[0].replace(f"{__name__}:TASK", "first_task:Subset")
+    (path := tmp_path / "two.toml").write_text(
+        f'{text}[sweep]\n"data.name" = ["first_task:Subset", "second_task:Subset"]\n'
+    )
+    run = decentral.run(path, executor="inline", report=False, out=tmp_path)
+    headers = [
+        json.loads(log.read_text().partition("\n")[0])
+        for log in sorted(run.folder.glob("*/*/nodes/000.jsonl"))
+    ]
+    assert [header["shard"] for header in headers] == [50, 100]
+
+
+SUBSET = """
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from decentral.tasks.images import Digits
+
+
+@dataclass(frozen=True, kw_only=True)
+class Subset(Digits):
+    def load(self):
+        loaded = super().load()
+        loaded._splits["train"] = replace(loaded._splits["train"], places=np.arange({rows}))
+        return loaded
+"""

@@ -1,0 +1,64 @@
+"""What the checks of a user's model add to a short run: ``python -m tests.bench.engine_trial COMMIT``.
+
+Runs two small custom models in this checkout and in an earlier commit, in turns, with ``tests.bench.against``.
+The difference between ``cpu_s`` and ``earlier_cpu_s`` is the cost of the inspection and the trial. Options
+after the commit are passed on, such as ``--repeats 5 --executor inline``.
+"""
+
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+MODELS = """
+import numpy as np
+from torch import nn
+
+from decentral import task
+
+x = np.random.default_rng(0).normal(size=(1200, 64))
+y = x[:, :4].argmax(axis=1)
+
+
+def mlp():
+    return nn.Sequential(nn.Linear(64, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Dropout(0.1), nn.Linear(32, 4))
+
+
+def cnn():
+    features = nn.Conv2d(1, 8, 3), nn.ReLU(), nn.Conv2d(8, 16, 3), nn.ReLU(), nn.MaxPool2d(2)
+    return nn.Sequential(nn.Unflatten(1, (1, 8, 8)), *features, nn.Flatten(), nn.Linear(64, 4))
+
+
+MLP, CNN = (task(model=model, train=(x[:1000], y[:1000]), test=(x[1000:], y[1000:])) for model in (mlp, cnn))
+"""
+EXPERIMENT = """
+name = "trial"
+nodes = 8
+algorithm = "dpsgd"
+topology = "ring"
+data = {{ name = "small_models:{name}", partition = {{ name = "dirichlet", alpha = 1.0 }} }}
+train = {{ lr = 0.05, batch = 32, local_steps = 4 }}
+run = {{ max_rounds = 10, test_after = 5 }}
+"""
+
+
+def main():
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "small_models.py").write_text(MODELS, encoding="utf-8")
+        for name in ("MLP", "CNN"):
+            (file := Path(folder, f"{name}.toml")).write_text(EXPERIMENT.format(name=name), encoding="utf-8")
+            print(name, flush=True)
+            command = [
+                sys.executable,
+                "-m",
+                "tests.bench.against",
+                sys.argv[1],
+                file,
+                "--no-report",
+                *sys.argv[2:],
+            ]
+            subprocess.run(command, check=True)
+
+
+if __name__ == "__main__":
+    main()
