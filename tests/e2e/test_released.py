@@ -1,80 +1,274 @@
-"""What users of released versions wrote and stored works with this one; tests/released/store.py made it."""
+"""What users of released versions wrote and stored works with this version.
+
+The archives in tests/released were made by tests/released/store.py. The folders in ../shared/released are not
+part of the repository, and their tests are skipped without them.
+"""
 
 from __future__ import annotations
 
+import ast
+import hashlib
 import json
+import os
+import pkgutil
+import re
 import shutil
 import subprocess
 import sys
 import tarfile
+import tomllib
+from collections.abc import Iterator, Mapping
+from enum import Enum
+from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pandas as pd
 import pytest
 
 import decentral
+from decentral.launch.run_folder.checkpoints import FORMAT_VERSION
+from decentral.simulation.checkpoint import _CLASSES
 from tests.lab.view import ROOT
-from tests.released.store import arguments, options
+from tests.regression.cases import Match
+from tests.regression.checkpoint_keys import load_format
+from tests.regression.platforms import describe_platform, has_avx512, match_platform, pin_dispatch
+from tests.regression.runs import rewind
+from tests.released.store import arguments, documented, find_machine_paths, options
 
-pytestmark = pytest.mark.timeout(600)
-ARCHIVES = sorted((ROOT / "tests" / "released").glob("*.tar.xz"))
+pytestmark = pytest.mark.timeout(900)
 PROGRAM = [sys.executable, "-P", "-m", "decentral"]
+RELEASES = {"4ed473b": ("all", "own"), "4cd385f7": ("all", "own", "features")}
+"""The runs in the archive of each release."""
+RUNS = [(release, name) for release, names in RELEASES.items() for name in names]
+ROUNDING_NOISE = {"Pairs": [*range(6), *range(60, 66)]}
+"""Entries of a model that are only compared where they must be bit-identical, by arm.
+
+They are the bias before a BatchNorm layer, and the layer's running mean. The gradient of that bias is
+rounding noise, which AdamW scales up to full steps.
+"""
+IMPORTS = tomllib.loads((ROOT / "tests" / "released" / "imports.toml").read_text(encoding="utf-8"))
+SHARED = ROOT.parent / "shared" / "released"
+needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="there is no ../shared/released")
 
 
-@pytest.fixture(scope="module", params=ARCHIVES, ids=lambda path: path.name.partition(".")[0])
-def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("stored")
-    with tarfile.open(request.param) as packed:
+def unpack(release: str, folder: Path) -> Path:
+    with tarfile.open(ROOT / "tests" / "released" / f"{release}.tar.xz") as packed:
         packed.extractall(folder, filter="data")
     return folder
 
 
-def test_commands_have_their_options_and_functions_their_arguments(stored: Path) -> None:
-    interface = json.loads((stored / "interface.json").read_text())
-    now = dict(options(PROGRAM))
-    gone = {name: {*had} - {*now[name]} for name, had in interface["options"].items()}
-    assert not any(gone.values()), gone
-    for name, had in interface["arguments"].items():
-        taken = arguments(name)
-        assert had is taken is None or (taken is not None and {*had} <= {*taken}), name
-
-
-@pytest.mark.parametrize("name", ["all", "own"])
-def test_an_experiment_is_what_it_was(name: str, stored: Path) -> None:
-    done = subprocess.run(
-        [*PROGRAM, "validate", f"{name}.toml"], cwd=stored, capture_output=True, text=True, check=False
-    )
+def call(folder: Path, *command: str | Path, dispatch: Mapping[str, str] | None = None) -> str:
+    """Run a command in ``folder`` with ``PYTHONPATH=.``, and return its output."""
+    environment = {**os.environ, **(dispatch or {}), "PYTHONPATH": f"{ROOT}:.", "MPLBACKEND": "agg"}
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+    return done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("name", ["all", "own"])
-def test_a_run_is_read_and_goes_on(
-    name: str, stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It is made one that was cut off after the checkpoint in its middle; its end is the one that it had."""
-    run = shutil.copytree(stored / name, tmp_path / name)
-    shutil.copy(stored / "my_file.py", tmp_path)
+def read_manifest(run: Path) -> dict[str, Any]:
+    return json.loads((run / "manifest.json").read_text(encoding="utf-8"))
+
+
+def has_same_kernels(manifest: Mapping[str, Any]) -> bool:
+    """Return whether torch and numpy have the versions and the default kernels of a run on AMD EPYC.
+
+    MKL also chooses kernels by vendor. On an Intel Xeon (Skylake), that changes the run ``own`` of the first
+    release, but neither its run ``all`` nor its checksums in ../shared/released.
+    """
+    return has_avx512() and all(manifest["versions"][name] == version(name) for name in ("torch", "numpy"))
+
+
+# The interface
+
+
+def test_every_archive_is_tested() -> None:
+    archives = (ROOT / "tests" / "released").glob("*.tar.xz")
+    assert {path.name.partition(".")[0] for path in archives} == {*RELEASES}
+    assert all(release in (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8") for release in RELEASES)
+
+
+def test_commands_have_their_options_and_functions_their_arguments(tmp_path: Path) -> None:
+    now = dict(options(PROGRAM))
+    for release in RELEASES:
+        interface = json.loads((unpack(release, tmp_path / release) / "interface.json").read_text())
+        gone = {name: {*had} - {*now[name]} for name, had in interface["options"].items()}
+        assert not any(gone.values()), (release, gone)
+        for name, had in interface["arguments"].items():
+            taken = arguments(name)
+            assert had is taken is None or (taken is not None and {*had} <= {*taken}), (release, name)
+
+
+def find_imports(source: str) -> Iterator[str]:
+    """Yield the full names of all that Python code imports from decentral, or uses as ``dc.NAME``."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] == "decentral":
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+        elif isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names if alias.name.startswith("decentral."))
+        elif isinstance(node, ast.Attribute) and ast.unparse(node.value) in ("dc", "decentral"):
+            yield f"decentral.{node.attr}"
+
+
+def test_the_docs_describe_exactly_the_listed_imports() -> None:
+    pages = [path.read_text(encoding="utf-8") for path in (ROOT / "README.md", *ROOT.glob("docs/**/*.md"))]
+    examples = [code for page in pages for code in re.findall(r"```py(?:thon)?\n(.*?)```", page, re.DOTALL)]
+    found = {*documented(), *(name for code in examples for name in find_imports(code))}
+    found.update(name for page in pages for name in re.findall(r"^::: (\S+)", page, re.MULTILINE))
+    assert found == {*IMPORTS["documented"]}, "the docs differ from tests/released/imports.toml"
+
+
+def test_the_listed_imports_exist() -> None:
+    for name in (*IMPORTS["documented"], *IMPORTS["mentioned"]):
+        pkgutil.resolve_name(name)
+
+
+def test_a_run_has_the_documented_attributes(tmp_path: Path) -> None:
+    page = (ROOT / "docs" / "python.md").read_text(encoding="utf-8")
+    assert {*re.findall(r"(?<![\w.])run\.(\w+)", page)} == {*IMPORTS["run_attributes"]}
+    assert {*IMPORTS["run_attributes"]} <= {*dir(decentral.read(unpack("4cd385f7", tmp_path) / "own"))}
+
+
+def test_checkpoints_store_the_released_classes() -> None:
+    """The keys of dictionaries are tested with real checkpoints in test_regression.py."""
+
+    def list_fields(kind: Any) -> list[str]:
+        if issubclass(kind, Enum):
+            return [f"{member.name}={member.value}" for member in kind]
+        return [*getattr(kind, "_fields", getattr(kind, "__slots__", ()))]
+
+    released = load_format()
+    assert released["version"] == FORMAT_VERSION
+    expected = {name: fields.split() for name, fields in released["classes"].items()}
+    assert {name: list_fields(kind) for name, kind in _CLASSES.items()} == expected
+
+
+# The archives
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_archive_names_no_machine_paths(release: str, tmp_path: Path) -> None:
+    assert find_machine_paths(unpack(release, tmp_path)) == []
+
+
+@pytest.mark.parametrize(("release", "name"), RUNS)
+def test_an_experiment_is_still_valid(release: str, name: str, tmp_path: Path) -> None:
+    call(unpack(release, tmp_path), *PROGRAM, "validate", f"{name}.toml")
+
+
+def find_exact_arms(folder: Path, manifest: Mapping[str, Any]) -> tuple[set[str], dict[str, str]]:
+    """Return the arms that must resume bit-identically here, and the environment that they need for it."""
+    arms = {job["arm"] for job in manifest["jobs"]}
+    if not (folder / "platform.json").exists():  # The first release was stored with the default kernels.
+        same_cpu = f"model name {manifest['hosts'][0]['cpu']}," in describe_platform()["cpu"]
+        exact = has_same_kernels(manifest) and (same_cpu or manifest["name"] == "all")
+        return (arms if exact else set()), {}
+    match = match_platform(json.loads((folder / "platform.json").read_text()), describe_platform())
+    compiled = {job["arm"] for job in manifest["jobs"] if job["compiled"]}
+    return {Match.ANY: set(), Match.LIBRARIES: compiled, Match.CPU: arms}[match], pin_dispatch()
+
+
+@pytest.mark.parametrize(("release", "name"), RUNS)
+def test_a_run_is_read_and_resumed(release: str, name: str, tmp_path: Path) -> None:
+    """The run is cut back to a checkpoint in its middle, and must end as it did in the released version."""
+    run = unpack(release, tmp_path) / name
     table = pd.read_csv(run / "summary.csv")
     had = table[table["row"] == "arm"].set_index("arm")
     before = decentral.read(run)
     for column in ("node_avg", "avg_model", "time_s", "made_per_node", "rounds"):
         assert np.allclose(before.summary[column], had[column]), column
     assert [*before.scores][:5] == ["arm", "seed", "node", "round", "time_s"]
+    models = {arm: np.array([*before.models(arm, 1).values()]) for arm in had.index}
+    times = before.summary["time_s"]
 
-    manifest = json.loads((run / "manifest.json").read_text())
-    for entry in (manifest, *manifest["jobs"]):
-        entry["state"] = "running"
-    (run / "manifest.json").write_text(json.dumps(manifest))
-    models = {arm: [*before.models(arm, 1).values()] for arm in had.index}
-    for path in run.glob("*/*/models/*"):
-        path.unlink()
-    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{ROOT}")
-    done = subprocess.run([*PROGRAM, "resume", str(run)], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert done.stderr.count(": goes on from checkpoint ") == len(models)
+    exact, dispatch = find_exact_arms(tmp_path, read_manifest(run))
+    rewind(run, models)
+    starts = {path: path.read_bytes().partition(b"\n")[0] for path in run.glob("*/*/nodes/000.jsonl")}
+    call(tmp_path, *PROGRAM, "resume", run, dispatch=dispatch)
+    restarted = [path for path, header in starts.items() if not path.read_bytes().startswith(header)]
+    assert (len(starts), restarted) == (len(models), [])
     after = decentral.read(run)
     for arm, expected in models.items():
-        # Another processor, or another torch, may round otherwise.
-        assert np.allclose([*after.models(arm, 1).values()], expected, rtol=1e-3, atol=1e-5), arm
-    assert np.allclose(after.summary["time_s"], had["time_s"])
+        found = np.array([*after.models(arm, 1).values()])
+        close = np.isclose(found, expected, rtol=1e-3, atol=1e-5)
+        assert np.delete(close, ROUNDING_NOISE.get(arm, []), axis=1).all(), arm
+        assert arm not in exact or found.tobytes() == expected.tobytes(), f"{arm} is not bit-identical"
+    assert after.summary["time_s"].equals(times)
+
+
+# The folders in ../shared/released
+
+
+def copy_shared(release: str, folder: Path) -> Path:
+    """Return a writable copy of a release's folder."""
+    copy = shutil.copytree(SHARED / release, folder / release)
+    for path in (copy, *copy.rglob("*")):
+        path.chmod(path.stat().st_mode | 0o200)
+    return copy
+
+
+def read_checksums(release: str) -> dict[str, str]:
+    """Return the checksums that the README lists for a release, by arm."""
+    lines = (SHARED / "README.md").read_text(encoding="utf-8").splitlines()
+    (row,) = (line for line in lines if line.startswith(f"| {release} |"))
+    return dict(re.findall(r"([\w-]+) ([0-9a-f]{16})\b", row))
+
+
+@needs_shared
+def test_shared_programs_import_only_listed_names() -> None:
+    assert {path.name for path in SHARED.iterdir() if path.is_dir()} >= {*RELEASES}
+    programs = [path for release in RELEASES for path in (SHARED / release).glob("*.py")]
+    found = {name for path in programs for name in find_imports(path.read_text(encoding="utf-8"))}
+    assert found - {*IMPORTS["documented"]} == {*IMPORTS["mentioned"]}
+
+
+@needs_shared
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_shared_run_resumes_to_its_checksums(release: str, tmp_path: Path) -> None:
+    folder = copy_shared(release, tmp_path)
+    (run,) = folder.glob("cut/*")
+    manifest, expected = read_manifest(run), read_checksums(release)
+    assert {*expected} == {job["arm"] for job in manifest["jobs"]}
+    call(folder, *PROGRAM, "resume", run)
+    assert {job["state"] for job in read_manifest(run)["jobs"]} == {"done"}
+    result = decentral.read(run)
+    found = {
+        arm: hashlib.sha256(b"".join(x.tobytes() for x in result.models(arm, 1).values())).hexdigest()[:16]
+        for arm in expected
+    }
+    if (folder / "sums.py").exists():
+        assert dict(map(str.split, call(folder, sys.executable, "sums.py", run).splitlines())) == found
+    # Compiled training from a checkpoint is bit-identical on every CPU.
+    if all(job.get("compiled") for job in manifest["jobs"]) or has_same_kernels(manifest):
+        assert found == expected
+    else:
+        pytest.skip("the run resumed, but its checksums need AVX-512 and the released torch and numpy")
+
+
+@needs_shared
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_shared_run_gets_a_report(release: str, tmp_path: Path) -> None:
+    folder = copy_shared(release, tmp_path)
+    (run,) = folder.glob("done/*")
+    call(folder, *PROGRAM, "report", run)
+    assert (run / "report.html").exists()
+
+
+@needs_shared
+@pytest.mark.slow
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_shared_experiment_runs(release: str, tmp_path: Path) -> None:
+    call(copy_shared(release, tmp_path), *PROGRAM, "run", "released.toml", "--out", "runs")
+    (run,) = tmp_path.glob("*/runs/released-*")
+    assert read_manifest(run)["state"] == "done"
+
+
+@needs_shared
+@pytest.mark.slow
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_shared_program_runs(release: str, tmp_path: Path) -> None:
+    folder = copy_shared(release, tmp_path)
+    call(folder, sys.executable, "program.py", *folder.glob("done/*"), "out")
+    (run,) = folder.glob("out/released-*")
+    assert read_manifest(run)["state"] == "done"
