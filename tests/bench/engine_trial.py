@@ -1,8 +1,8 @@
 """What the checks of a user's model add to a short run: ``python -m tests.bench.engine_trial COMMIT``.
 
-Runs two small custom models in this checkout and in an earlier commit, in turns, with ``tests.bench.against``.
-The difference between ``cpu_s`` and ``earlier_cpu_s`` is the cost of the inspection and the trial. Options
-after the commit are passed on, such as ``--repeats 5 --executor inline``.
+Runs two small custom models in this checkout and in an earlier commit, in turns. The difference between
+``cpu_s`` and ``earlier_cpu_s`` is the cost of the inspection and the trial. Options after the commit go to
+``tests.bench.against``, such as ``--repeats 5 --executor inline``.
 """
 
 import subprocess
