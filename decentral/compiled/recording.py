@@ -68,7 +68,7 @@ class _Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
         results = operation(*args, **kwargs)
         if isinstance(results, torch.Tensor):
             self._keep(results, node)
-            node.meta["shape"] = tuple(results.shape)
+            node.meta.update(shape=tuple(results.shape), dtype=results.dtype)
         elif isinstance(results, int | float | complex):
             if operation is not torch.ops.aten.is_same_size.default:
                 raise RuntimeError(f"what follows depends on numbers ({operation})")
@@ -82,6 +82,8 @@ class _Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
         if not isinstance(value, torch.Tensor):
             return value
         if id(value) not in self._nodes:
+            if isinstance(value, torch.nn.Parameter) and value.requires_grad:
+                raise RuntimeError("it uses a parameter that is not an attribute of the module")
             name = f"constant{len(self._alive)}"
             setattr(self.constants, name, value)
             self._keep(value, self.graph.get_attr(name))

@@ -140,6 +140,8 @@ def _done(program: Program, node: Node, other: Node, found: dict[Node, Any]) -> 
         operation = _unchanging(operation)
     if operation not in KNOWN:
         raise Unknown(name)
+    if operation is torch.ops.aten.add.Tensor and node.meta["dtype"] == torch.bool:
+        raise Unknown("a sum of boolean tensors")  # they are computed as floats, where 1 + 1 is not 1
     args, settings = _merged(node.args, other.args, found), _merged(node.kwargs, other.kwargs, found)
     try:
         result = KNOWN[operation](program, *args, **settings)

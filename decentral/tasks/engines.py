@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable
 from functools import partial
+from textwrap import shorten
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -16,7 +17,7 @@ from decentral.tasks.base import Sgd
 from decentral.tasks.compiled_learner import CompiledSteps
 from decentral.tasks.engine_trial import Batch, FastEngine, Reference, Settings
 from decentral.tasks.findings import Findings
-from decentral.tasks.inspection import one_thread
+from decentral.tasks.inspection_steps import one_thread
 from decentral.tasks.lanes import Lanes, find_lanes
 from decentral.tasks.rows import Prepare, Rows
 
@@ -56,6 +57,8 @@ class FastEngines:
                 )
             except Unknown as error:
                 self._steps[key] = f"the compiler does not support {error}"
+            except Exception as error:  # a model can use torch in ways that the compiler does not expect
+                self._steps[key] = f"compiling fails with {_describe(error)}"
         steps = self._steps[key]
         if isinstance(steps, str):
             return steps
@@ -89,7 +92,7 @@ class FastEngines:
             compiled = _compiled_module.CompiledModule(
                 self._model, self._sample[0], prepare, _EVALUATION_BATCH
             )
-        except Unknown:
+        except Exception:  # as in ``compiled``; only the last digits of the metrics depend on it
             return None
         reference = Reference(self._model, self._reference.rows, self._reference.loss, prepare)
         size = _SAMPLE if self._findings.shipped else batch
@@ -111,8 +114,12 @@ class FastEngines:
                 with one_thread():
                     trials[key] = trial()
             except Exception as error:  # the eager engine reports it if the model itself is at fault
-                trials[key] = f"the trial fails with {type(error).__name__}: {error}".partition("\n")[0]
+                trials[key] = f"the trial fails with {_describe(error)}"
         return trials[key]
+
+
+def _describe(error: Exception) -> str:
+    return shorten(f"{type(error).__name__}: {error}".partition("\n")[0], 120)
 
 
 def _plan(sizes: Collection[int]) -> list[tuple[int, int]]:

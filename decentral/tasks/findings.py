@@ -19,6 +19,8 @@ class Findings:
         needs_eager: why only the eager engine may run the model; None if no reason was found.
         needs_whole_batch: why the batched engine, which computes the loss sample by sample, may not train it.
         per_sample: whether, in evaluation mode, a sample's output does not depend on the rest of its batch.
+        loss_by_batch: whether the test loss is the mean over evaluation batches. Otherwise it is computed
+            once from all outputs, so that class weights and ignored labels count correctly.
     """
 
     statistics: tuple[str, ...] = ()
@@ -27,6 +29,7 @@ class Findings:
     needs_eager: str | None = None
     needs_whole_batch: str | None = None
     per_sample: bool = True
+    loss_by_batch: bool = True
 
     @property
     def shipped(self) -> bool:

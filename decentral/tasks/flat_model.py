@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     import torch
 
     from decentral.tasks.generators import Generator
-    from decentral.tasks.python_state import Snapshot
+    from decentral.tasks.python_state import Snapshot, Variable
 
 Factory: TypeAlias = "Callable[[], torch.nn.Module]"
 
@@ -39,13 +39,15 @@ class UserCode(NamedTuple):
 
     Attributes:
         roots: the loss and other objects that a step calls, by name.
-        scratch: paths of variables that may change, because no later result depends on them.
+        logs: paths of variables that the code writes, and whose earlier values it never reads.
+        caches: paths of variables that the code writes and reads. They are reset for every node.
         generators: paths of the random number generators that the code draws from.
         statistics: names of the buffers that training changes, whether or not nodes keep them.
     """
 
     roots: Mapping[str, Any]
-    scratch: Collection[str] = ()
+    logs: Collection[str] = ()
+    caches: Collection[str] = ()
     generators: Collection[str] = ()
     statistics: Collection[str] = ()
 
@@ -125,12 +127,14 @@ class FlatModel:
         self.converted = any(each.dtype != torch.float32 for each in self.parameters)
         self.snapshot: Snapshot | None = None
         self.generators: list[Generator] = []
-        self._unwatched: set[str] = set()
+        self._kept: set[str] = set()
+        self._unchecked: set[str] = set()
         if user_code is not None:
             per_node = [tensors[name] for name in (*dict(shapes), *user_code.statistics)]
             self.snapshot = python_state.Snapshot({"model": self.module, **user_code.roots}, per_node)
             self.generators = [self.snapshot.generators[path] for path in user_code.generators]
-            self._unwatched = {*user_code.scratch, *user_code.generators}
+            self._kept = {*user_code.logs, *user_code.generators}
+            self._unchecked = {*self._kept, *user_code.caches}
 
     @property
     def x(self) -> FloatArray:
@@ -163,7 +167,7 @@ class FlatModel:
 
         self._rebind()
         if self.snapshot is not None:
-            self.snapshot.restore(self._unwatched)  # building another module may have changed a global
+            self.snapshot.restore(self._kept)  # caches, and globals that building another module has set
         self._x.copy_(torch.from_numpy(x))
         for value in self._variances:
             value.clamp_(min=0)  # AD-PSGD and others add differences of models, which can make it negative
@@ -177,8 +181,8 @@ class FlatModel:
         Raises:
             RunFailed: something has changed, which the next node would see.
         """
-        if self.snapshot is not None and (changed := self.snapshot.changed(self._unwatched)):
-            raise RunFailed(f"{changed[0].path} changes while the model runs; {USE_A_BUFFER}")
+        if self.snapshot is not None and (changed := self.snapshot.changed(self._unchecked)):
+            raise RunFailed(describe_change(changed[0]))
 
     def draws(self, seed: int = 0) -> Draws:
         """Return the context in which the module must run, so that it leaves all generators unchanged."""
@@ -195,6 +199,18 @@ class FlatModel:
                 slot.tensor.detach_()
             if not _same_memory(slot.tensor, slot.memory):
                 slot.tensor.data = slot.memory
+
+
+def describe_change(variable: Variable) -> str:
+    """Return the message for a variable that changes although it is not kept per node."""
+    import torch
+
+    if isinstance(variable.value, torch.nn.Parameter):
+        return (
+            f"the parameter {variable.path} is replaced, frozen, unfrozen or modified while the model runs, but "
+            f"nodes need a fixed set of trained parameters; to freeze a layer for a while, detach its output"
+        )
+    return f"{variable.path} changes while the model runs, and later steps may depend on it; {USE_A_BUFFER}"
 
 
 def _same_memory(first: torch.Tensor, second: torch.Tensor) -> bool:

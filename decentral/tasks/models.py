@@ -291,7 +291,8 @@ class LoadedTorchTask:
     def _findings(self) -> Findings:
         if self._given_findings is not None:
             return self._given_findings
-        from decentral.tasks.inspection import Steps, inspect_model
+        from decentral.tasks.inspection import inspect_model
+        from decentral.tasks.inspection_steps import Steps
 
         with Draws():
             module = self._factory()
@@ -324,7 +325,7 @@ class LoadedTorchTask:
         """
         if self._findings.shipped:
             return
-        from decentral.tasks.inspection import Steps
+        from decentral.tasks.inspection_steps import Steps
 
         model, steps = self._computes, Steps(self._splits, self._prepare, self._augment, self._loss)
         model.load(draw(self._factory, self._shapes, 0))
@@ -445,14 +446,19 @@ class LoadedTorchTask:
         import torch
 
         with self._evaluating():
-            batches = [*self._said(x, split, rows)]
+            batches, loss_sum = [], 0.0
+            for outputs, targets in self._said(x, split, rows):
+                batches.append((outputs, targets))
+                if self._findings.loss_by_batch:
+                    loss_sum += self._loss(outputs, targets).item() * len(targets)
             outputs, targets = batches[0] if len(batches) == 1 else map(torch.cat, zip(*batches, strict=True))
             if outputs.isnan().any():  # argmax would still pick a class
                 return dict.fromkeys(("loss", *self._metrics), nan)
-            if self._findings.shipped:  # a mean over samples, summed in the order that the releases used
-                loss = sum(self._loss(*batch).item() * len(batch[1]) for batch in batches) / len(targets)
-            else:  # with class weights or ignored labels, the mean over batches would depend on their size
-                loss = self._loss(outputs, targets).item()
+            loss = (
+                loss_sum / len(targets)
+                if self._findings.loss_by_batch
+                else self._loss(outputs, targets).item()
+            )
             scores = {name: float(metric(outputs, targets)) for name, metric in self._metrics.items()}
         return {"loss": loss, **scores}
 

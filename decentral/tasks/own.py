@@ -15,7 +15,8 @@ from decentral.tasks.base import Metric, PartlyExchanged, Shapes, Split, Task
 from decentral.tasks.draws import Draws
 from decentral.tasks.findings import Findings
 from decentral.tasks.flat_model import Factory, agree, named_tensors
-from decentral.tasks.inspection import Steps, inspect_model
+from decentral.tasks.inspection import inspect_model
+from decentral.tasks.inspection_steps import Steps
 from decentral.tasks.models import LoadedTorchTask
 from decentral.tasks.own_data import read_split, with_owners
 from decentral.tasks.own_errors import refusing

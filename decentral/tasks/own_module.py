@@ -49,6 +49,8 @@ class ModuleFactory:
             for number, generator in enumerate(self._generators):
                 reseed(generator, (seed + number) % (1 << 63))
             module = self._model()
+        if isinstance(module, nn.Module) and module.training:
+            module.train()  # an override of train() may freeze parameters
         self._check(module)
         if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
             with refusing("the model fails", "correct it"), torch.no_grad(), in_mode(module, training=False):

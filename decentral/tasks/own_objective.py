@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from math import prod
+from math import isfinite, prod
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -184,6 +184,8 @@ def _pulls_outputs_to_targets(loss: Loss, outputs: torch.Tensor, labels: AnyArra
             return float("inf")
 
     lowest = loss_at(exact)
+    if not isfinite(lowest):  # the loss may need something from the model's forward pass
+        return True
     farther = exact + shift * (exact - exact.mean()).sign()  # a hinge loss is no higher there
     return all(
         loss_at(other) > lowest for other in (exact + shift, exact - shift, farther) if not other.equal(exact)

@@ -236,6 +236,10 @@ class Snapshot:
         for variable in self.changed(ignored):
             variable.restore()
 
+    def reaches(self, values: Iterable[object]) -> bool:
+        """Return whether the search found any of these objects."""
+        return any(id(value) in self._seen for value in values)
+
     def _watch(self, path: str, holder: Any, key: str) -> Variable:
         if (id(holder), key) not in self._variables:
             self._paths[path] += 1
@@ -334,7 +338,7 @@ class Snapshot:
                 self._follow(key, sys.modules.get(key))  # an import inside the function
             self._watch_all(name, vars(function))
             for key in ("__defaults__", "__kwdefaults__"):
-                self._watch(f"the default arguments of {name}", function, key)
+                self._watch(f"a default argument of {name}", function, key)
         # The closure of an installed decorator or hook wrapper can hold the user's function.
         for key, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             self._watch(key, cell, "cell_contents")
