@@ -29,7 +29,7 @@ NO_MKDOCS_2_WARNING=1 check mkdocs build --strict --quiet --site-dir build/site
 
 case "$*" in
     "")
-        quick=(tests/unit tests/conformance tests/e2e)
+        quick=(tests/unit tests/conformance tests/differential tests/e2e)
         check pytest "${quick[@]}" -m "not slow and not alone" -n logical --maxprocesses 8
         check pytest "${quick[@]}" -m "alone and not slow"
         ;;

@@ -1,0 +1,53 @@
+"""Compares what decentral computes for a model with what the plain loop computes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+
+from decentral.compiled.chances import uniform_numbers
+from tests.differential.plain_loop import NodeResult, train_plainly
+from tests.differential.runs import run_inline
+from tests.differential.zoo.catalog import EVERY_CASE
+
+RELATIVE, ABSOLUTE = 1e-4, 1e-5
+"""What rounding may add up to. A single training step changes most values a hundred times more."""
+
+
+def _compiled_dropout(seed: int, step: int, number: int, shape: tuple[int, ...]) -> Any:
+    """Return the random numbers behind a dropout mask of the compiled engine, which are not torch's."""
+    return uniform_numbers((seed >> 1) + step, number, shape, shape[0])
+
+
+def assert_matches_plain_loop(name: str) -> None:
+    """Assert that all engines of a model give the plain loop's results, and that they really ran."""
+    case, outcomes = EVERY_CASE[name], run_inline(name)
+    references = {False: train_plainly(case)}
+    for arm, outcome in outcomes.items():
+        replayed = outcome.engine == "compiled" and any(
+            isinstance(layer, torch.nn.Dropout) for layer in case.model().modules()
+        )
+        if replayed:
+            references[True] = train_plainly(case, _compiled_dropout)
+        for node, (found, expected) in enumerate(zip(outcome.nodes, references[replayed], strict=True)):
+            assert_same_node(found, expected, f"arm {arm}, engine {outcome.engine}, node {node}")
+    engines = tuple(outcome.engine for outcome in outcomes.values())
+    assert engines == case.engines, f"the results match, but the engines are {engines}"
+
+
+def assert_same_node(found: NodeResult, expected: NodeResult, where: str) -> None:
+    """Assert that two nodes have the same tensors and metrics up to rounding."""
+    assert found.tensors.keys() == expected.tensors.keys(), where
+    for name, value in expected.tensors.items():
+        assert not value.isnan().any(), f"the plain loop diverges in {name}, so the test shows nothing"
+        assert found.tensors[name].dtype == value.dtype, f"{where}: {name}"
+        _assert_close(found.tensors[name].double(), value.double(), f"{where}: {name}")
+    assert found.metrics.keys() == expected.metrics.keys(), where
+    for name, values in expected.metrics.items():
+        _assert_close(found.metrics[name], values, f"{where}: {name}")
+
+
+def _assert_close(found: Any, expected: Any, message: str) -> None:
+    np.testing.assert_allclose(np.asarray(found), np.asarray(expected), RELATIVE, ABSOLUTE, err_msg=message)

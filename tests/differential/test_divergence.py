@@ -1,0 +1,27 @@
+"""A model with NaN weights is reported as diverged, and never with a plausible accuracy."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from tests.differential.case import SEED
+from tests.differential.plain_loop import train_plainly
+from tests.differential.runs import run_experiment
+from tests.differential.zoo.diverging import CASES
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_nan_weights_are_reported_as_diverged(name: str, tmp_path: Path) -> None:
+    for node in train_plainly(CASES[name]):
+        assert any(value.isnan().any() for value in node.tensors.values())
+    run = run_experiment([name], "inline", tmp_path)
+    for engine in CASES[name].engines:
+        assert all(np.isnan(model).any() for model in run.models(f"{name}-{engine}", SEED).values())
+    evaluations = run.logs.evaluations
+    assert evaluations[evaluations["final"]][["test_loss", "test_acc"]].isna().all(axis=None)
+    statuses = run.summary["node_avg"]["status"]
+    assert len(statuses) == len(CASES[name].engines)
+    assert statuses.str.contains("diverged").all(), statuses

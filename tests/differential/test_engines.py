@@ -1,0 +1,41 @@
+"""Every engine trains every model of the zoo as a plain PyTorch loop does."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.differential.comparison import assert_matches_plain_loop, assert_same_node
+from tests.differential.plain_loop import train_plainly
+from tests.differential.zoo.catalog import HANDWRITTEN, RANDOM
+
+
+@pytest.mark.parametrize("name", HANDWRITTEN)
+def test_model_matches_the_plain_loop(name: str) -> None:
+    assert_matches_plain_loop(name)
+
+
+@pytest.mark.parametrize("name", RANDOM)
+def test_random_model_and_optimizer_match_the_plain_loop(name: str) -> None:
+    print(RANDOM[name].model(), RANDOM[name].settings)  # pytest shows it after a failure
+    assert_matches_plain_loop(name)
+
+
+def test_the_comparison_notices_a_small_difference() -> None:
+    expected = train_plainly(HANDWRITTEN["mlp"])
+    found = train_plainly(replace(HANDWRITTEN["mlp"], train={"weight_decay": 1e-3}))
+    with pytest.raises(AssertionError, match="weight"):
+        assert_same_node(found[0], expected[0], "node 0")
+
+
+def test_the_plain_loop_and_the_zoo_do_not_import_decentral() -> None:
+    folder = Path(__file__).parent
+    files = [folder / f"{name}.py" for name in ("plain_loop", "case", "datasets", "streams")]
+    files += folder.glob("zoo/*.py")
+    allowed = {".".join(file.relative_to(folder.parents[1]).with_suffix("").parts) for file in files}
+    for file in files:
+        imported = re.findall(r"^\s*(?:from|import) ((?:decentral|tests)\S*)", file.read_text(), re.MULTILINE)
+        assert set(imported) <= {*allowed, "tests.differential.zoo"}, file

@@ -1,0 +1,39 @@
+"""Nodes in separate processes compute the same bits as nodes in one process, on every engine."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from tests.differential import datasets
+from tests.differential.runs import collect_outcomes, run_inline
+from tests.differential.zoo.catalog import COMPARED
+
+_GROUP_SIZE = 10
+"""Models share an experiment, because starting its processes costs more than training them."""
+
+
+def _group_models() -> list[list[str]]:
+    """Return groups of models that have the same primary metric, as the arms of an experiment must."""
+    by_metric: dict[bool, list[str]] = {}
+    for name, case in COMPARED.items():
+        regression = case.data in (datasets.regression, datasets.ratings)
+        by_metric.setdefault(regression, []).append(name)
+    return [
+        names[start : start + _GROUP_SIZE]
+        for names in by_metric.values()
+        for start in range(0, len(names), _GROUP_SIZE)
+    ]
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("names", _group_models(), ids=lambda names: f"{names[0]}..{names[-1]}")
+def test_processes_give_the_same_bits_as_inline(names: list[str]) -> None:
+    inline = {arm: outcome for name in names for arm, outcome in run_inline(name).items()}
+    processes = collect_outcomes(names, "processes")
+    assert processes.keys() == inline.keys()
+    for arm, outcome in processes.items():
+        assert outcome.engine == inline[arm].engine, arm
+        assert outcome.models == inline[arm].models, arm
+        for found, expected in zip(outcome.nodes, inline[arm].nodes, strict=True):
+            np.testing.assert_equal(found.metrics, expected.metrics, err_msg=arm)
