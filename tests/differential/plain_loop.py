@@ -37,7 +37,7 @@ class NodeResult(NamedTuple):
 def train_plainly(case: Case, dropout: DropoutNumbers | None = None) -> list[NodeResult]:
     """Train all nodes. If ``dropout`` is given, dropout layers take their random numbers from it."""
     shuffled = make_stream("partition", SEED).permutation(len(case.data().train[0]))
-    with _preserve_generators(case):
+    with _one_thread(), _preserve_generators(case):
         nodes = [_Node(case, shard, dropout) for shard in np.array_split(shuffled, NODES)]
         for node in nodes:
             node.evaluate()
@@ -78,6 +78,16 @@ def _average(nodes: list[_Node], *, buffers: bool) -> None:
             if value.requires_grad or (buffers and value.is_floating_point())
         }
         _assign(node.module, means)
+
+
+@contextmanager
+def _one_thread() -> Iterator[None]:
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)  # more threads only slow down such small models
+    try:
+        yield
+    finally:
+        torch.set_num_threads(threads)
 
 
 @contextmanager

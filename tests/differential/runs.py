@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import tempfile
 from collections.abc import Iterable
+from contextlib import chdir
 from functools import cache
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import decentral
@@ -42,7 +44,7 @@ def _engine_settings(case: Case, engine: str) -> dict[str, Any]:
 
 def _describe_arm(name: str, engine: str) -> dict[str, Any]:
     case = EVERY_CASE[name]
-    own = {"name": f"tests.differential.tasks:{name}", "buffers": case.buffers}
+    own = {"name": f"zoo_tasks:{name}", "buffers": case.buffers}
     return {
         "name": f"{name}-{engine}",
         "data": {"partition": "iid"} | ({"name": case.built_in} if case.built_in else own),
@@ -61,7 +63,8 @@ def run_experiment(names: Iterable[str], executor: Any, folder: Any) -> Any:
         "run": {"max_rounds": ROUNDS, "test_after": 1},
         "arm": [_describe_arm(name, engine) for name in names for engine in EVERY_CASE[name].engines],
     }
-    return decentral.run(experiment, executor=executor, out=folder, report=False)
+    with chdir(Path(__file__).with_name("entry")):
+        return decentral.run(experiment, executor=executor, out=folder, report=False)
 
 
 def collect_outcomes(names: Iterable[str], executor: str) -> dict[str, Outcome]:

@@ -1,13 +1,18 @@
-"""One ``decentral.task`` for every model of the zoo, which experiments name as ``tasks:NAME``."""
+"""Turns the models of the zoo into tasks of decentral."""
 
 from __future__ import annotations
+
+from functools import cache
 
 from decentral import task
 from tests.differential.zoo.catalog import EVERY_CASE
 
-for _name, _case in EVERY_CASE.items():
-    if _case.built_in is None:
-        _train, _test = _case.data()
-        globals()[_name] = task(
-            model=_case.model, train=_train, test=_test, loss=_case.loss, augment=_case.augment
-        )
+
+@cache
+def make_task(name: str) -> type:
+    """Return the task of a model. As the ``__getattr__`` of a module, this raises ``AttributeError``."""
+    if name not in EVERY_CASE:
+        raise AttributeError(name)
+    case = EVERY_CASE[name]
+    train, test = case.data()
+    return task(model=case.model, train=train, test=test, loss=case.loss, augment=case.augment)

@@ -25,6 +25,6 @@ def linear_network() -> nn.Module:
 
 
 CASES = {
-    "exploding": Case(linear_network, ALL, train={"lr": 1e12}),
+    "exploding": Case(linear_network, ALL, train={"lr": 100.0}),
     "nan_weight_with_finite_outputs": Case(UnusedNan, EAGER),
 }

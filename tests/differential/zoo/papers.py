@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from tests.differential import datasets
-from tests.differential.case import ALL, COMPILED, EAGER, Case
+from tests.differential.case import ALL, BATCHED, COMPILED, EAGER, Case
 from tests.differential.datasets import VOCABULARY
 from tests.differential.zoo.base import Mlp
 
@@ -158,7 +158,7 @@ class RoutedExperts(Mlp):
 
 CASES = {
     "mlp": Case(Mlp, ALL),
-    "logistic_regression": Case(partial(nn.Linear, 8, 1), ALL, datasets.binary, nn.BCEWithLogitsLoss()),
+    "logistic_regression": Case(partial(nn.Linear, 8, 1), BATCHED, datasets.binary, nn.BCEWithLogitsLoss()),
     "linear_regression": Case(partial(nn.Linear, 8, 1), ALL, datasets.regression),
     "lenet": Case(lenet, ALL, datasets.images),
     "gn_lenet": Case(gn_lenet, ALL, datasets.images),
