@@ -37,7 +37,7 @@ from decentral.launch.hosts.probe import facts
 from decentral.launch.hosts.remote import ENVIRONMENT, spawn
 from decentral.launch.hosts.requirements import check_facts, preflight
 from decentral.launch.hosts.spread import Spread, takers, told
-from decentral.launch.hosts.user_modules import OwnModules, admit, differences, own_modules
+from decentral.launch.hosts.user_modules import OwnModules, admit_recorded, differences, own_modules
 from decentral.launch.jobs import Jobs, made_ready
 from decentral.launch.plan.engines import (
     Engines,
@@ -223,8 +223,9 @@ def _begin(
             kept = copied(found, folder.path / "files")
             copies = {path: str(folder.path / entry["copy"]) for path, entry in kept.items()}
             runs = [moved(run, copies) for run in study.runs]
-            jobs = identified(jobs_of(runs, experiment.arms, folder, engines), session.hosts)
             reuse = bool(experiment.sweep) if options.reuse is None else options.reuse
+            explain = display.note if reuse else None
+            jobs = identified(jobs_of(runs, experiment.arms, folder, engines), session.hosts, explain)
             manifest = Manifest.begun(
                 experiment,
                 folder,
@@ -581,8 +582,7 @@ def _at_hand(asked: Experiment, manifest: Mapping[str, Any], folder: RunFolder) 
     Raises:
         ConfigError: a file is damaged, or a module cannot be used.
     """
-    for entry in (manifest.get("modules") or {}).values():
-        admit(asked.arms, Path(entry["folder"]))
+    admit_recorded(asked.arms, manifest)
     return with_copies(asked, manifest.get("files"), folder)
 
 
