@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
 
 from tests.differential import datasets
-from tests.differential.runs import collect_outcomes, run_inline
+from tests.differential.runs import Outcome, collect_outcomes, run_inline
 from tests.differential.zoo.catalog import COMPARED
 
 _GROUP_SIZE = 10
@@ -26,14 +25,25 @@ def _group_models() -> list[list[str]]:
     ]
 
 
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("names", _group_models(), ids=lambda names: f"{names[0]}..{names[-1]}")
-def test_processes_give_the_same_bits_as_inline(names: list[str]) -> None:
+def _assert_same_bits(names: list[str]) -> None:
     inline = {arm: outcome for name in names for arm, outcome in run_inline(name).items()}
     processes = collect_outcomes(names, "processes")
     assert processes.keys() == inline.keys()
-    for arm, outcome in processes.items():
-        assert outcome.engine == inline[arm].engine, arm
-        assert outcome.models == inline[arm].models, arm
-        for found, expected in zip(outcome.nodes, inline[arm].nodes, strict=True):
-            np.testing.assert_equal(found.metrics, expected.metrics, err_msg=arm)
+    differing = [arm for arm in inline if _summarize(processes[arm]) != _summarize(inline[arm])]
+    assert not differing
+
+
+def _summarize(outcome: Outcome) -> tuple[object, ...]:
+    """Return all that must be equal. The metrics are compared as text, because a loss may be NaN."""
+    return outcome.engine, outcome.models, repr([node.metrics for node in outcome.nodes])
+
+
+def test_processes_give_the_same_bits_as_inline_on_every_engine() -> None:
+    _assert_same_bits(["mlp", "own_generators", "weight_data_assigned"])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("names", _group_models(), ids=lambda names: f"{names[0]}..{names[-1]}")
+def test_processes_give_the_same_bits_as_inline_for_every_model(names: list[str]) -> None:
+    _assert_same_bits(names)

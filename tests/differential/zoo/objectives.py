@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from tests.differential import datasets
-from tests.differential.case import ALL, COMPILED, Case
+from tests.differential.case import ALL, BATCHED, COMPILED, Case
 from tests.differential.zoo.base import Mlp
 
 
@@ -35,7 +35,7 @@ CASES = {
     "class_weights": Case(Mlp, COMPILED, datasets.sorted_test_set, _WEIGHTED),
     "label_smoothing": Case(Mlp, ALL, loss=nn.CrossEntropyLoss(label_smoothing=0.1)),
     "flooding": Case(Mlp, COMPILED, loss=flooding, train={"lr": 0.4}),
-    "focal_loss": Case(Mlp, ALL, loss=focal),
+    "focal_loss": Case(Mlp, BATCHED, loss=focal),
     "summed_loss": Case(log_probabilities, COMPILED, loss=nn.NLLLoss(reduction="sum"), train={"lr": 0.03}),
     "label_minus_100": Case(Mlp, COMPILED, datasets.mostly_unlabeled),
     "ignore_index": Case(

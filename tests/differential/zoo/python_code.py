@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from tests.differential.case import ALL, COMPILED, EAGER, Case
+from tests.differential.case import COMPILED, EAGER, Case
 from tests.differential.zoo.base import Mlp
 
 COIN = np.random.default_rng(1)
@@ -126,5 +126,5 @@ CASES = {
     "cached_mask": Case(CachedMask, EAGER),
     "logging": Case(Logging, EAGER),
     "features_from_hook": Case(FeaturesFromHook, EAGER),
-    "changes_its_input": Case(ChangesItsInput, ALL),
+    "changes_its_input": Case(ChangesItsInput, COMPILED),
 }

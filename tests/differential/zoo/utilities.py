@@ -122,7 +122,7 @@ CASES = {
     "backward_hook": Case(BackwardHook, COMPILED),
     "activation_hook": Case(ActivationHook, EAGER),
     "checkpoint_reentrant": Case(partial(Checkpointed, reentrant=True), EAGER),
-    "checkpoint": Case(partial(Checkpointed, reentrant=False), COMPILED),
+    "checkpoint": Case(partial(Checkpointed, reentrant=False), EAGER),
     "gradient_reversal": Case(GradientReversal, COMPILED),
     "input_gradient": Case(InputGradient, EAGER),
     "lazy_layers": Case(lazy, COMPILED, datasets.images),

@@ -74,7 +74,7 @@ class Binarized(Mlp):
 
     def hidden(self, x: Tensor) -> Tensor:
         weight = self.first.weight
-        return functional.linear(x, weight + (0.2 * weight.sign() - weight).detach()).tanh()
+        return functional.linear(x, weight + (0.2 * weight.sign() - weight).detach(), self.first.bias).tanh()
 
 
 class NumpyInitialized(Mlp):
