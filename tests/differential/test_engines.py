@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import re
+import ast
 from dataclasses import replace
 from pathlib import Path
 
@@ -37,5 +37,10 @@ def test_the_plain_loop_and_the_zoo_do_not_import_decentral() -> None:
     files += folder.glob("zoo/*.py")
     allowed = {".".join(file.relative_to(folder.parents[1]).with_suffix("").parts) for file in files}
     for file in files:
-        imported = re.findall(r"^\s*(?:from|import) ((?:decentral|tests)\S*)", file.read_text(), re.MULTILINE)
-        assert set(imported) <= {*allowed, "tests.differential.zoo"}, file
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                package = getattr(node, "module", None)
+                for alias in node.names:
+                    name = f"{package}.{alias.name}" if package else alias.name
+                    if name.startswith(("decentral", "tests")):
+                        assert name in allowed or package in allowed, f"{file.name} imports {name}"
