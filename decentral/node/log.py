@@ -232,9 +232,10 @@ def agreement(models: FloatArray, d: int | None = None) -> Agreement:
 
     What nodes do not exchange, after the first ``d`` entries, has no part in the distances.
     """
-    mean = models.mean(axis=0, dtype=np.float64)
-    # Not np.linalg.norm, whose BLAS sums in another order with another number of threads.
-    squares = [np.square(x[:d] - mean[:d]).sum() for x in models]
+    with np.errstate(invalid="ignore"):  # a buffer may start at infinity, and the distance is then NaN
+        mean = models.mean(axis=0, dtype=np.float64)
+        # Not np.linalg.norm, whose BLAS sums in another order with another number of threads.
+        squares = [np.square(x[:d] - mean[:d]).sum() for x in models]
     return Agreement(mean.astype(np.float32), float(np.mean(np.sqrt(squares))), float(np.mean(squares)))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Collection, Hashable
 from functools import partial
 from textwrap import shorten
@@ -17,7 +18,7 @@ from decentral.tasks.base import Sgd
 from decentral.tasks.compiled_learner import CompiledSteps
 from decentral.tasks.engine_trial import Batch, FastEngine, Reference, Settings
 from decentral.tasks.findings import Findings
-from decentral.tasks.inspection_steps import one_thread
+from decentral.tasks.inspection_steps import reproducibly
 from decentral.tasks.lanes import Lanes, find_lanes
 from decentral.tasks.rows import Prepare, Rows
 
@@ -52,9 +53,10 @@ class FastEngines:
         key = sgd.batch, sgd.clip_norm, descent(sgd)  # a sweep over learning rates needs the same code
         if key not in self._steps:
             try:
-                self._steps[key] = _compiled_module.compiled_steps(
-                    self._model, self._sample, sgd, reference.loss, reference.prepare
-                )
+                with reproducibly():
+                    self._steps[key] = _compiled_module.compiled_steps(
+                        self._model, self._sample, sgd, reference.loss, reference.prepare
+                    )
             except Unknown as error:
                 self._steps[key] = f"the compiler does not support {error}"
             except Exception as error:  # a model can use torch in ways that the compiler does not expect
@@ -75,9 +77,12 @@ class FastEngines:
         if self._findings.needs_whole_batch is not None:
             return None
         if sgd.batch not in self._lanes:
-            self._lanes[sgd.batch] = find_lanes(
-                self._model, reference.rows, sgd.batch, reference.loss, reference.prepare
-            )
+            with reproducibly():
+                # Without a batching rule for an operation, vmap warns and loops over the models.
+                warnings.filterwarnings("error", message="There is a performance drop")
+                self._lanes[sgd.batch] = find_lanes(
+                    self._model, reference.rows, sgd.batch, reference.loss, reference.prepare
+                )
         lanes = self._lanes[sgd.batch]
         if lanes is None or self._findings.shipped:
             return lanes
@@ -89,9 +94,10 @@ class FastEngines:
     def compiled_outputs(self, prepare: Prepare, batch: int) -> _compiled_module.CompiledModule | None:
         """Return the compiled forward pass if it matches the reference's passes over ``batch`` samples."""
         try:
-            compiled = _compiled_module.CompiledModule(
-                self._model, self._sample[0], prepare, _EVALUATION_BATCH
-            )
+            with reproducibly():
+                compiled = _compiled_module.CompiledModule(
+                    self._model, self._sample[0], prepare, _EVALUATION_BATCH
+                )
         except Exception:  # as in ``compiled``; only the last digits of the metrics depend on it
             return None
         reference = Reference(self._model, self._reference.rows, self._reference.loss, prepare)
@@ -111,7 +117,7 @@ class FastEngines:
         trials, key = _trials.setdefault(self._findings, {}), (key, self._model.shapes, self._model.device)
         if key not in trials:
             try:
-                with one_thread():
+                with reproducibly():
                     trials[key] = trial()
             except Exception as error:  # the eager engine reports it if the model itself is at fault
                 trials[key] = f"the trial fails with {_describe(error)}"

@@ -207,8 +207,8 @@ def describe_change(variable: Variable) -> str:
 
     if isinstance(variable.value, torch.nn.Parameter):
         return (
-            f"the parameter {variable.path} is replaced, frozen, unfrozen or modified while the model runs, but "
-            f"nodes need a fixed set of trained parameters; to freeze a layer for a while, detach its output"
+            f"the parameter {variable.path} is replaced, frozen, unfrozen or modified while the model runs, "
+            f"but nodes need a fixed set of trained parameters; to pause a layer, detach its output"
         )
     return f"{variable.path} changes while the model runs, and later steps may depend on it; {USE_A_BUFFER}"
 

@@ -28,7 +28,7 @@ from decentral.tasks.flat_model import (
     flatten,
     named_tensors,
 )
-from decentral.tasks.inspection_steps import Steps, one_thread
+from decentral.tasks.inspection_steps import Steps, reproducibly
 from decentral.tasks.inspection_tensors import Observation, derived_from_weights
 from decentral.tasks.inspection_variables import Replay, Variables, classify_variables, close
 from decentral.tasks.python_state import Snapshot
@@ -58,7 +58,7 @@ def inspect_model(factory: Factory, module: torch.nn.Module, steps: Steps) -> Fi
     Raises:
         ConfigError: the model has state that cannot be kept per node, or the data has an index out of range.
     """
-    with one_thread(), Draws():
+    with reproducibly(), Draws():
         module.train()
         seen = Observation(module, steps)
         before_rebuilding = Snapshot({"model": module, **steps.roots})

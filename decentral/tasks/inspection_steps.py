@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
@@ -86,11 +87,12 @@ class Steps:
 
 
 @contextmanager
-def one_thread() -> Iterator[None]:
-    """Compute with one thread, as nodes do, so that a check has the same outcome in every process."""
+def reproducibly() -> Iterator[None]:
+    """Give a check the same outcome in every process: use one thread, as nodes do, and ignore warnings."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        yield
+        with warnings.catch_warnings(action="ignore"):
+            yield
     finally:
         torch.set_num_threads(threads)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import nullcontext
 
 import torch
@@ -13,6 +13,7 @@ from decentral.tasks.draws import Draws, drawn_without_torch
 from decentral.tasks.flat_model import (
     USE_A_BUFFER,
     Factory,
+    describe_change,
     named_tensors,
 )
 from decentral.tasks.inspection_steps import BATCH_SIZES, Steps
@@ -38,7 +39,7 @@ class Observation:
         steps: how many steps it takes to see what the module does.
         small: whether the module has at most ``_SMALL_MODEL`` values.
         draws: whether it draws from the global generators of Python or numpy.
-        changed: names of the tensors whose values training changed.
+        changed: names of the tensors that training writes to.
         may_change: names of other tensors that later steps may change.
         constants: names of the remaining buffers and frozen parameters that the steps read.
         attributes: paths of the unregistered tensors that the steps read.
@@ -63,6 +64,9 @@ class Observation:
             self._classify()
         finally:
             snapshot.restore()
+        for variable in snapshot.changed():
+            if isinstance(variable.value, Iterator):  # itertools.cycle shows its progress only at first
+                raise ConfigError(describe_change(variable))
         read = self.training.inputs() | self.evaluation.inputs()
         unchanged = [name for name in self._fixed if name not in (*self.changed, *self.may_change)]
         self.constants = [name for name in unchanged if self._storages[name] in read]
@@ -80,9 +84,24 @@ class Observation:
             self.steps = _SCHEDULED_STEPS if self.small and self._custom(changed) else _BRANCHING_STEPS
         for step in range(len(BATCH_SIZES), self.steps):
             steps.train(module, step)
-        self.changed = self._changed_values()
+        self.changed = self._written_by_training()
         steps.evaluate(module, steps.places(2), self.evaluation)
         self.draws = drawn_without_torch() != random_state
+
+    def _written_by_training(self) -> list[str]:
+        """Return the tensors with new values, and the buffers whose updates have had no effect so far."""
+        now, changed = dict(self._module.named_buffers()), self._changed_values()
+
+        def written(name: str) -> bool:
+            return (
+                self._storages[name] in self.training.written or storage_of(now[name]) != self._storages[name]
+            )
+
+        return [
+            name
+            for name in self._fixed
+            if name in changed or (self._keeps_its_shape(name, now) and written(name))
+        ]
 
     def _changed_values(self) -> list[str]:
         """Return the untrained tensors that have new values of the same shape."""

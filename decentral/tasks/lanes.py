@@ -314,7 +314,7 @@ def _by_row(model: FlatModel, rows: Rows, loss: Loss, prepare: Prepare) -> bool:
     places = rows.at(np.unique(chosen))
     inputs, targets = (torch.from_numpy(each[places]).to(model.device) for each in (rows.inputs, rows.labels))
     with torch.no_grad(), Draws():
-        together = loss(model.module(prepare(inputs)), targets)
+        together = loss(model.module(prepare(inputs.clone())), targets)
         outputs = torch.cat([model.module(prepare(half)) for half in inputs.tensor_split(2)])
         pairs = zip(outputs, targets, strict=True)
         mean = torch.stack([loss(output[None], target[None]) for output, target in pairs]).mean()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.differential.case import ALL
 from tests.differential.comparison import assert_matches_plain_loop, assert_same_node
 from tests.differential.plain_loop import train_plainly
 from tests.differential.zoo.catalog import HANDWRITTEN, RANDOM
@@ -22,6 +23,10 @@ def test_model_matches_the_plain_loop(name: str) -> None:
 def test_random_model_and_optimizer_match_the_plain_loop(name: str) -> None:
     print(RANDOM[name].model(), RANDOM[name].settings)  # pytest shows it after a failure
     assert_matches_plain_loop(name)
+
+
+def test_at_least_40_models_run_on_every_engine() -> None:
+    assert sum(case.engines == ALL for case in (*HANDWRITTEN.values(), *RANDOM.values())) >= 40
 
 
 def test_the_comparison_notices_a_small_difference() -> None:

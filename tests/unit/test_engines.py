@@ -285,3 +285,23 @@ class Subset(Digits):
         loaded._splits["train"] = replace(loaded._splits["train"], places=np.arange({rows}))
         return loaded
 """
+
+
+def test_a_regularizer_that_reaches_the_model_through_a_variable_follows_each_node():
+    """It is too weak for a numerical trial to notice."""
+    latest = []
+
+    def model():
+        latest[:] = [nn.Linear(16, 2)]
+        return latest[0]
+
+    def loss(outputs, targets):
+        return 0 * outputs.sum() + 1e-9 * latest[0].weight.square().sum()
+
+    loaded = load(model, loss=loss)
+    assert loaded.engine(SGD, {8}).name == "eager"
+    for seed in (1, 2):
+        x = loaded.initial(seed)
+        assert loaded.evaluate(x, "test")["loss"] == pytest.approx(
+            1e-9 * np.square(x[:32]).sum(), rel=1e-5, abs=0
+        )

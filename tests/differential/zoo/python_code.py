@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from tests.differential.case import COMPILED, EAGER, Case
+from tests.differential.case import ALL, BATCHED, COMPILED, EAGER, Case
 from tests.differential.zoo.base import Mlp
 
 COIN = np.random.default_rng(1)
@@ -109,6 +109,47 @@ class ChangesItsInput(Mlp):
         return super().forward(x)
 
 
+class CachedForEvaluation(Mlp):
+    """Keeps a copy of its weights until it trains again, so the copy must not serve the next node."""
+
+    frozen: Tensor | None = None
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.training:
+            self.frozen = None
+            return super().forward(x)
+        if self.frozen is None:
+            self.frozen = self.last.weight.clone()
+        return self.hidden(x) @ self.frozen.T + self.last.bias
+
+
+class CachedByBatchSize(Mlp):
+    def __init__(self) -> None:
+        super().__init__()
+        self.offsets: dict[int, Tensor] = {}
+
+    def forward(self, x: Tensor) -> Tensor:
+        if len(x) not in self.offsets:
+            self.offsets[len(x)] = torch.ones(len(x), 1)
+        return super().forward(x + self.offsets[len(x)])
+
+
+class AccumulatedPenalty(Mlp):
+    """Adds to a constant in place, which a recorded step would keep from one step to the next."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        penalty = torch.tensor(0.0)
+        for parameter in self.parameters():
+            penalty += 1e-5 * parameter.square().sum()
+        return super().forward(x) * (1 + penalty)
+
+
+class SumOfMasks(Mlp):
+    def hidden(self, x: Tensor) -> Tensor:
+        hidden = super().hidden(x)
+        return hidden * ((hidden > -0.9) + (hidden > 0.9))
+
+
 def two_dropouts() -> nn.Module:
     return nn.Sequential(nn.Dropout(0.2), nn.Linear(8, 6), nn.ReLU(), nn.Dropout(), nn.Linear(6, 3))
 
@@ -124,7 +165,11 @@ CASES = {
     "branch_on_values": Case(BranchOnValues, EAGER),
     "branch_on_batch_size": Case(BranchOnBatchSize, EAGER),
     "cached_mask": Case(CachedMask, EAGER),
+    "cached_for_evaluation": Case(CachedForEvaluation, EAGER),
+    "cached_by_batch_size": Case(CachedByBatchSize, EAGER),
+    "accumulated_penalty": Case(AccumulatedPenalty, EAGER),
+    "sum_of_masks": Case(SumOfMasks, BATCHED),
     "logging": Case(Logging, EAGER),
     "features_from_hook": Case(FeaturesFromHook, EAGER),
-    "changes_its_input": Case(ChangesItsInput, COMPILED),
+    "changes_its_input": Case(ChangesItsInput, ALL),
 }

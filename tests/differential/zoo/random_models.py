@@ -29,7 +29,8 @@ class _Layer(NamedTuple):
     engines: tuple[str, ...] = ALL
 
 
-_ACTIVATIONS = [_Layer(lambda _, kind=kind: kind()) for kind in (nn.ReLU, nn.Tanh, nn.SiLU, nn.LeakyReLU)]
+# SiLU and Sigmoid round by position in memory, so the CPU decides whether the batched engine accepts them.
+_ACTIVATIONS = [_Layer(lambda _, kind=kind: kind()) for kind in (nn.ReLU, nn.Tanh, nn.LeakyReLU)]
 _VECTOR_LAYERS = [
     *_ACTIVATIONS,
     _Layer(Residual),
@@ -65,10 +66,10 @@ _SCHEDULES = [
 ]
 
 
-def _draw_settings(rng: random.Random) -> tuple[dict[str, Any], tuple[str, ...]]:
+def _draw_settings(rng: random.Random, *, plain: bool) -> tuple[dict[str, Any], tuple[str, ...]]:
     """Return a ``train`` table, and the engines that support it."""
     train: dict[str, Any] = {"batch": rng.choice([4, 6, 7, 8]), "local_steps": rng.randint(2, 5)}
-    if rng.random() < 0.3:
+    if rng.random() < 0.3 or plain:
         return train | {"momentum": rng.choice([0, 0.8]), "weight_decay": rng.choice([0, 0.02])}, ALL
     compiled = rng.random() < 0.75
     train |= {"lr": 0.02, "optimizer": rng.choice(_COMPILED_OPTIMIZERS if compiled else _OTHER_OPTIMIZERS)}
@@ -82,12 +83,16 @@ def _draw_settings(rng: random.Random) -> tuple[dict[str, Any], tuple[str, ...]]
     return train, COMPILED if compiled else EAGER
 
 
-def compose_case(seed: int) -> Case:
-    """Return a random model with random training settings."""
+def compose_case(seed: int, *, every_engine: bool = False) -> Case:
+    """Return a random model with random training settings, if asked one that every engine supports."""
     rng = random.Random(seed)
+    image_layers, vector_layers = (
+        [layer for layer in layers if layer.engines == ALL or not every_engine]
+        for layers in (_IMAGE_LAYERS, _VECTOR_LAYERS)
+    )
     channels, width = rng.choice([2, 4]), rng.randint(4, 9)
-    on_images = rng.choices(_IMAGE_LAYERS, k=rng.choice([0, 0, 1, 2]))
-    on_vectors = rng.choices(_VECTOR_LAYERS, k=rng.randint(1, 3))
+    on_images = rng.choices(image_layers, k=rng.choice([0, 0, 1, 2]))
+    on_vectors = rng.choices(vector_layers, k=rng.randint(1, 3))
     pooling = rng.choice([nn.MaxPool2d, nn.AvgPool2d])
 
     def build() -> nn.Sequential:
@@ -98,10 +103,11 @@ def compose_case(seed: int) -> Case:
         model.append(nn.Linear(4 * channels if on_images else 8, width))
         return model.extend([*(layer.build(width) for layer in on_vectors), nn.Linear(width, 3)])
 
-    train, engines = _draw_settings(rng)
+    train, engines = _draw_settings(rng, plain=every_engine)
     layers = on_images + on_vectors
     engines = tuple(engine for engine in engines if all(engine in layer.engines for layer in layers))
     return Case(build, engines, datasets.images if on_images else datasets.vectors, train=train)
 
 
 CASES = {f"random_{seed}": compose_case(seed) for seed in range(12)}
+CASES |= {f"random_{seed}": compose_case(seed, every_engine=True) for seed in range(12, 36)}

@@ -74,6 +74,24 @@ def count_globally(model: Any, x: Tensor) -> Tensor:
     return x * min(1, STEPS["done"] / 100)
 
 
+def count_to_fifty(model: Any, x: Tensor) -> Tensor:
+    model.phase = (model.phase + 1) % 50
+    return 2 * x if model.phase == 49 else x
+
+
+class Unfreezing(Mlp):
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("steps", torch.tensor(0))
+        self.first.requires_grad_(False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.steps += 1
+        if self.steps == 30:
+            self.first.requires_grad_(True)
+        return super().forward(x)
+
+
 class Cycling(Mlp):
     def __init__(self) -> None:
         super().__init__()
@@ -133,6 +151,8 @@ REFUSED = {
     "first_batch": _refuse(r"model\.center .*buffer", partial(Stateful, remember_first_batch, center=None)),
     "replay_list": _refuse(r"model\.history .*buffer", partial(Stateful, replay, history=[])),
     "global_counter": _refuse(r"STEPS .*buffer", partial(Stateful, count_globally)),
+    "periodic_counter": _refuse(r"model\.phase .*buffer", partial(Stateful, count_to_fifty, phase=0)),
+    "unfreezing": _refuse(r"model\.first\.weight .*unfrozen", Unfreezing),
     "iterator": _refuse(r"model\.scales .*buffer", Cycling),
     "growing_buffer": _refuse(r"model\.memory .*fixed shape", GrowingBuffer),
     "counter_in_loss": _refuse(r"loss\.calls .*buffer", Mlp, loss=AnnealedLoss()),

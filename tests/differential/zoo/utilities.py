@@ -12,7 +12,7 @@ from torch.nn.utils import parametrizations, parametrize, prune
 from torch.utils.checkpoint import checkpoint
 
 from tests.differential import datasets
-from tests.differential.case import ALL, BATCHED, COMPILED, EAGER, Case
+from tests.differential.case import ALL, COMPILED, EAGER, Case
 from tests.differential.zoo.base import Mlp
 
 
@@ -103,7 +103,7 @@ def lazy() -> nn.Module:
 
 CASES = {
     "weight_norm_old": Case(changed_by(nn.utils.weight_norm), EAGER),
-    "weight_norm": Case(changed_by(parametrizations.weight_norm), BATCHED),
+    "weight_norm": Case(changed_by(parametrizations.weight_norm), EAGER),
     "spectral_norm_old": Case(changed_by(nn.utils.spectral_norm), EAGER),
     "spectral_norm": Case(changed_by(parametrizations.spectral_norm), EAGER),
     "orthogonal": Case(changed_by(parametrizations.orthogonal), EAGER),
