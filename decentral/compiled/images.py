@@ -118,7 +118,7 @@ def average_pool(
     """The mean of every window."""
     kernel, steps = _pooling(kernel, steps, ceil)
     if divisor is not None or (not with_padding and any(padding)):
-        raise Unknown("avg_pool2d with a divisor of its own")
+        raise Unknown("avg_pool2d with divisor_override or count_include_pad=False")
     return program.each(_mean, *_places(padded(program, x, padding), kernel, steps, (1, 1)))
 
 

@@ -183,7 +183,7 @@ class Program:
         """A copy whose numbers lie side by side in the order of the axes."""
         into = self.new((count(x.shape),), x.kind).viewed(x.shape)
         if into is None:
-            raise Unknown("numbers whose order depends on the number of rows")
+            raise Unknown("a reshape that mixes the samples of a batch")
         return self.each(numbers.itself, x, into=into)
 
     def sums(

@@ -138,7 +138,7 @@ def times(size: Size, factor: Size) -> Size:
     if isinstance(factor, PerRow):
         size, factor = factor, size
     if isinstance(factor, PerRow):
-        raise Unknown("a square of the number of rows")
+        raise Unknown("tensors over pairs of samples")
     return PerRow(size.times * factor) if isinstance(size, PerRow) else size * factor
 
 

@@ -179,6 +179,8 @@ def _merged(first: Any, second: Any, found: dict[Node, Any]) -> Any:
 
 def _constant(one: torch.Tensor, two: torch.Tensor) -> torch.Tensor:
     """A tensor that the function brought with it, twice."""
+    if one.layout != torch.strided:
+        raise Unknown("sparse tensors")
     if one.shape != two.shape or not torch.equal(one, two):
         raise Unknown("a tensor that is new every time")
     return one.detach().cpu().contiguous()

@@ -21,6 +21,7 @@ class Findings:
         per_sample: whether, in evaluation mode, a sample's output does not depend on the rest of its batch.
         loss_by_batch: whether the test loss is the mean over evaluation batches. Otherwise it is computed
             once from all outputs, so that class weights and ignored labels count correctly.
+        loss_samples: the most samples in one call of such a loss, if it compares pairs of samples.
     """
 
     statistics: tuple[str, ...] = ()
@@ -30,6 +31,7 @@ class Findings:
     needs_whole_batch: str | None = None
     per_sample: bool = True
     loss_by_batch: bool = True
+    loss_samples: int | None = None
 
     @property
     def shipped(self) -> bool:

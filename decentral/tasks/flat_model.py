@@ -40,7 +40,7 @@ class UserCode(NamedTuple):
     Attributes:
         roots: the loss and other objects that a step calls, by name.
         logs: paths of variables that the code writes, and whose earlier values it never reads.
-        caches: paths of variables that the code writes and reads. They are reset for every node.
+        caches: paths of variables that are reset for every node: caches, and what building a module sets.
         generators: paths of the random number generators that the code draws from.
         statistics: names of the buffers that training changes, whether or not nodes keep them.
     """
@@ -128,13 +128,13 @@ class FlatModel:
         self.snapshot: Snapshot | None = None
         self.generators: list[Generator] = []
         self._kept: set[str] = set()
-        self._unchecked: set[str] = set()
+        self._caches: set[str] = set()
         if user_code is not None:
             per_node = [tensors[name] for name in (*dict(shapes), *user_code.statistics)]
             self.snapshot = python_state.Snapshot({"model": self.module, **user_code.roots}, per_node)
             self.generators = [self.snapshot.generators[path] for path in user_code.generators]
             self._kept = {*user_code.logs, *user_code.generators}
-            self._unchecked = {*self._kept, *user_code.caches}
+            self._caches = set(user_code.caches)
 
     @property
     def x(self) -> FloatArray:
@@ -167,7 +167,7 @@ class FlatModel:
 
         self._rebind()
         if self.snapshot is not None:
-            self.snapshot.restore(self._kept)  # caches, and globals that building another module has set
+            self.snapshot.reset(self._caches, self._kept)  # the user may change a variable between calls
         self._x.copy_(torch.from_numpy(x))
         for value in self._variances:
             value.clamp_(min=0)  # AD-PSGD and others add differences of models, which can make it negative
@@ -181,7 +181,7 @@ class FlatModel:
         Raises:
             RunFailed: something has changed, which the next node would see.
         """
-        if self.snapshot is not None and (changed := self.snapshot.changed(self._unchecked)):
+        if self.snapshot is not None and (changed := self.snapshot.changed(self._kept | self._caches)):
             raise RunFailed(describe_change(changed[0]))
 
     def draws(self, seed: int = 0) -> Draws:
@@ -210,7 +210,8 @@ def describe_change(variable: Variable) -> str:
             f"the parameter {variable.path} is replaced, frozen, unfrozen or modified while the model runs, "
             f"but nodes need a fixed set of trained parameters; to pause a layer, detach its output"
         )
-    return f"{variable.path} changes while the model runs, and later steps may depend on it; {USE_A_BUFFER}"
+    found = f"{variable.path} changes while the model runs, and later steps read it"
+    return f"{found}; {USE_A_BUFFER}, or remove it if it only serves logging"
 
 
 def _same_memory(first: torch.Tensor, second: torch.Tensor) -> bool:
@@ -266,6 +267,9 @@ def agree(module: torch.nn.Module, shapes: Shapes) -> dict[str, torch.Tensor]:
             f"make them agree"
         )
     for name, value in trained.items():
+        if value.is_complex():
+            step = "store it as real numbers, and use torch.view_as_complex in forward"
+            raise ConfigError(f"{type(module).__name__}.{name} is complex, but nodes hold float32; {step}")
         if value.dtype not in (torch.float32, torch.float16, torch.bfloat16):
             step = "make it float32, for example by .float()"
             raise ConfigError(f"{type(module).__name__}.{name} is of type {value.dtype}; {step}")

@@ -13,6 +13,8 @@ The inspection also looks for what a recorded step would miss, such as hooks and
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from math import log2, prod
 
 import numpy as np
 import torch
@@ -21,35 +23,21 @@ from decentral import AnyArray
 from decentral.errors import ConfigError
 from decentral.tasks.draws import Draws
 from decentral.tasks.findings import Findings
-from decentral.tasks.flat_model import (
-    Factory,
-    FlatModel,
-    UserCode,
-    flatten,
-    named_tensors,
-)
-from decentral.tasks.inspection_steps import Steps, reproducibly
+from decentral.tasks.flat_model import Factory, FlatModel, UserCode, flatten, named_tensors
+from decentral.tasks.inspection_steps import Steps, is_small, reproducibly
 from decentral.tasks.inspection_tensors import Observation, derived_from_weights
 from decentral.tasks.inspection_variables import Replay, Variables, classify_variables, close
-from decentral.tasks.python_state import Snapshot
+from decentral.tasks.python_state import Snapshot, fingerprint
 from decentral.tasks.tracing import Operation, Trace, storage_of
 
 _INDEXING = {"embedding", "_embedding_bag", "index", "index_select", "gather", "scatter", "scatter_"}
 _MAX_COLUMNS = 64
-_ARITHMETIC = {
-    "add",
-    "sub",
-    "rsub",
-    "neg",
-    "mul",
-    "div",
-    "sum",
-    "mean",
-    "detach",
-    "clone",
-    "_to_copy",
-    "view",
-}
+_ARITHMETIC = {"add", "sub", "rsub", "neg", "mul", "div", "sum", "mean"}
+_RESHAPING = {"detach", "clone", "_to_copy", "view", "expand", "ones_like"}
+_SMALL_MODEL_BATCH = 16
+"""The least batch size for a small model, whose code may treat tiny batches differently."""
+_MAX_LOSS_VALUES = 1 << 20
+"""The size of the largest tensor that a loss over pairs of samples may need in an evaluation."""
 
 
 def inspect_model(factory: Factory, module: torch.nn.Module, steps: Steps) -> Findings:
@@ -60,11 +48,16 @@ def inspect_model(factory: Factory, module: torch.nn.Module, steps: Steps) -> Fi
     """
     with reproducibly(), Draws():
         module.train()
+        if is_small(module):
+            steps = replace(steps, size=max(steps.size, _SMALL_MODEL_BATCH))
         seen = Observation(module, steps)
+        reads_model = Snapshot(steps.roots).reaches([*module.modules(), *module.parameters()])
         before_rebuilding = Snapshot({"model": module, **steps.roots})
         private = [*seen.may_change, *derived_from_weights(factory, seen)]
-        before_rebuilding.restore()  # the model function may keep its latest module in a global variable
-        reads_model = Snapshot(steps.roots).reaches([*module.modules(), *module.parameters()])
+        if reads_model:  # the model function keeps its latest module in a variable
+            factory()
+        set_by_factory = [variable.path for variable in before_rebuilding.changed()]
+        before_rebuilding.restore()
         tensors = named_tensors(module)
         per_node = {*seen.changed, *private}
         shapes = tuple(
@@ -78,14 +71,19 @@ def inspect_model(factory: Factory, module: torch.nn.Module, steps: Steps) -> Fi
         try:
             variables = classify_variables(Replay(model, x, steps), seen)
             _check_indices(module, steps, seen)
+            loss_by_batch = reads_model or _loss_reads_activations(module, steps)
+            logs, caches, generators = variables
             return Findings(
                 statistics=tuple(seen.changed),
                 private=tuple(name for name in tensors if name in private),
-                user_code=UserCode(steps.roots, *variables, statistics=tuple(seen.changed)),
+                user_code=UserCode(
+                    steps.roots, logs, [*caches, *set_by_factory], generators, tuple(seen.changed)
+                ),
                 needs_eager=next(_reasons_for_eager(model, steps, seen, variables, reads_model), None),
                 needs_whole_batch=_nonlinear_in_the_batch(seen.training.operations),
-                per_sample=not reads_model and _is_per_sample(module, steps),
-                loss_by_batch=reads_model,
+                per_sample=not loss_by_batch and _is_per_sample(module, steps),
+                loss_by_batch=loss_by_batch,
+                loss_samples=None if loss_by_batch else _most_samples_for_loss(module, steps),
             )
         finally:
             model.snapshot.restore()
@@ -102,17 +100,23 @@ def _check_indices(module: torch.nn.Module, steps: Steps, seen: Observation) -> 
         found = _extreme_labels(rows.labels)
         if indexes:
             found += _extreme_inputs(rows.inputs, by_column=seen.small)
-        for place in dict.fromkeys(found):
-            places = np.array([place, place])  # BatchNorm needs two samples
+        extremes = np.unique(found).astype(np.int64)
+        for start in range(0, len(extremes), steps.size):
+            # Ordinary samples fill the batch, because a loss may need several classes.
+            ordinary = rows.at(np.random.default_rng(0).integers(len(rows), size=steps.size))
+            places = np.concatenate([extremes[start : start + steps.size], ordinary])
             try:
-                if split == "train":
-                    steps.backward(module, places, Trace())
-                else:
-                    steps.evaluate(module, places, Trace(), split)
+                with Trace():
+                    if split == "train":
+                        steps.backward(module, places)
+                    else:
+                        steps.loss_of(steps.outputs(module, places, split), places, split)
             except (IndexError, RuntimeError) as error:
                 cause = str(error).partition("\n")[0].rstrip(".")
-                step = "correct the data, or make the layer larger"
-                raise ConfigError(f"the model fails on sample {place} of {split}: {cause}; {step}") from error
+                if isinstance(error, IndexError) or "out of" in cause:
+                    step = "correct the data, or make the layer larger"
+                    raise ConfigError(f"the model fails on the {split} data: {cause}; {step}") from None
+                raise
 
 
 def _extreme_labels(labels: AnyArray) -> list[int]:
@@ -170,16 +174,40 @@ def _nonlinear_in_the_batch(operations: Sequence[Operation]) -> str | None:
     """Name an operation on a reduced value, such as a bound on the loss, that may matter only later."""
     for name, inputs, _ in operations:
         on_scalars = inputs and all(each.shape == () for each in inputs)
-        if on_scalars and name.removesuffix("_") not in (*_ARITHMETIC, "ones_like", "expand"):
+        if on_scalars and name.removesuffix("_") not in _ARITHMETIC | _RESHAPING:
             return f"the code applies {name} to a value of the whole batch"
     return None
 
 
 def _is_per_sample(module: torch.nn.Module, steps: Steps) -> bool:
-    places = steps.places(8)
-    whole, _ = steps.evaluate(module, places)
+    places = steps.places(max(8, steps.size))
+    whole = steps.outputs(module, places)
     try:
-        parts = [steps.evaluate(module, part)[0] for part in np.split(places, [1, 4])]
-        return close(torch.cat(parts), whole)
+        return close(torch.cat([steps.outputs(module, part) for part in np.split(places, [1, 4])]), whole)
     except Exception:  # the model may need more than one sample
         return False
+
+
+def _loss_reads_activations(module: torch.nn.Module, steps: Steps) -> bool:
+    """Return whether the loss uses something that the latest forward pass left behind, as hooks do."""
+    places = steps.places(steps.size)
+    outputs = steps.outputs(module, places)
+    with Draws():
+        expected = steps.loss_of(outputs, places)
+    steps.outputs(module, steps.places(steps.size, seed=1))
+    with Draws():
+        return fingerprint(steps.loss_of(outputs, places)) != fingerprint(expected)
+
+
+def _most_samples_for_loss(module: torch.nn.Module, steps: Steps) -> int | None:
+    """Return how many samples the loss may get at once; None if its memory grows only linearly."""
+    places = steps.places(steps.size)
+    outputs, largest = steps.outputs(module, places), []
+    for copies in (2, 4):
+        with Trace() as trace:
+            steps.loss_of(torch.cat([outputs] * copies), np.tile(places, copies))
+        largest.append(max(prod(each.shape) for operation in trace.operations for each in operation.outputs))
+    power = round(log2(largest[1] / largest[0]))
+    if power < 2:
+        return None
+    return max(4 * steps.size, round(4 * steps.size * (_MAX_LOSS_VALUES / largest[1]) ** (1 / power)))

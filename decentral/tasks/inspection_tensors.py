@@ -16,7 +16,7 @@ from decentral.tasks.flat_model import (
     describe_change,
     named_tensors,
 )
-from decentral.tasks.inspection_steps import BATCH_SIZES, Steps
+from decentral.tasks.inspection_steps import CYCLE, Steps, is_small
 from decentral.tasks.python_state import Snapshot, fingerprint, memory_groups
 from decentral.tasks.tracing import Trace, storage_of
 
@@ -24,8 +24,6 @@ _BRANCHING_STEPS = 16
 """Steps for a model that branches: a layer that is skipped half of the time is missed once in 65,536."""
 _SCHEDULED_STEPS = 100
 """Steps for a small model that branches and has its own changing buffers, such as a step counter."""
-_SMALL_MODEL = 1_000_000
-"""The number of values up to which further steps and copies of a model cost little."""
 
 
 class Observation:
@@ -37,7 +35,7 @@ class Observation:
         training: the trace of the training steps.
         evaluation: the trace of an evaluation.
         steps: how many steps it takes to see what the module does.
-        small: whether the module has at most ``_SMALL_MODEL`` values.
+        small: whether the module has at most ``SMALL_MODEL`` values.
         draws: whether it draws from the global generators of Python or numpy.
         changed: names of the tensors that training writes to.
         may_change: names of other tensors that later steps may change.
@@ -51,7 +49,7 @@ class Observation:
         self._module, self._tensors = module, named_tensors(module)
         self._storages = {name: storage_of(value) for name, value in self._tensors.items()}
         self._fixed = [name for name, value in self._tensors.items() if not value.requires_grad]
-        self.small = sum(value.numel() for value in self._tensors.values()) <= _SMALL_MODEL
+        self.small = is_small(module)
         compared = self._fixed if self.small else [name for name, _ in module.named_buffers()]
         self._values = {name: fingerprint(self._tensors[name]) for name in compared}
         shared = {storage_of(group[0]) for group in memory_groups(module) if len(group) > 1}
@@ -75,17 +73,18 @@ class Observation:
 
     def _run(self, steps: Steps) -> None:
         module, random_state = self._module, drawn_without_torch()
-        for step in range(len(BATCH_SIZES)):
+        for step in range(CYCLE):
             steps.train(module, step, self.training)
         self.draws = drawn_without_torch() != random_state
-        self.steps, changed = len(BATCH_SIZES), self._changed_values()
+        self.steps, changed = CYCLE, self._changed_values()
         self._branches = self.training.reads_values or self.draws
         if self._branches and (self.small or not averaging(module).keys() <= normalising(changed)):
             self.steps = _SCHEDULED_STEPS if self.small and self._custom(changed) else _BRANCHING_STEPS
-        for step in range(len(BATCH_SIZES), self.steps):
+        for step in range(CYCLE, self.steps):
             steps.train(module, step)
         self.changed = self._written_by_training()
-        steps.evaluate(module, steps.places(2), self.evaluation)
+        with self.evaluation.with_python():
+            steps.evaluate(module)
         self.draws = drawn_without_torch() != random_state
 
     def _written_by_training(self) -> list[str]:

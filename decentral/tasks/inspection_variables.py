@@ -16,7 +16,7 @@ from decentral.tasks.flat_model import (
     FlatModel,
     describe_change,
 )
-from decentral.tasks.inspection_steps import BATCH_SIZES, Steps
+from decentral.tasks.inspection_steps import CYCLE, Steps
 from decentral.tasks.inspection_tensors import Observation
 from decentral.tasks.python_state import Variable, fingerprint
 
@@ -43,6 +43,7 @@ class Replay:
         assert snapshot is not None
         results: list[Any] = []
         changed: dict[Variable, None] = {}
+        snapshot.restore()
         self.model.load(self.x)
         with Draws():
             for step in range(count):
@@ -52,7 +53,7 @@ class Replay:
                 after()
                 if step in (0, count - 1):
                     before()
-                    results += self.steps.evaluate(module, self.steps.places(2))
+                    results += self.steps.evaluate(module)
                     changed |= dict.fromkeys(snapshot.changed())
         return [*results, torch.from_numpy(self.model.x.copy())], [*changed]
 
@@ -101,7 +102,7 @@ def _carried_variables(replay: Replay, variables: list[Variable], seen: Observat
     effect begins later, so a cache must not accumulate either. After a step it has the same value whether or
     not it was emptied, or it stops changing once all batch sizes have occurred.
     """
-    count, cycle = max(seen.steps, 2 * len(BATCH_SIZES)), len(BATCH_SIZES)
+    count, cycle = max(seen.steps, 2 * CYCLE), CYCLE
 
     def run(before: Hook) -> tuple[Any, list[dict[Variable, Any]]]:
         values: list[dict[Variable, Any]] = []
@@ -138,7 +139,7 @@ def _run_or_fail(replay: Replay, count: int, *hooks: Hook) -> list[Any] | None:
 
 
 class _WriteOnly:
-    """A stand-in for a counter or a log, which accepts updates and notes every other use."""
+    """A stand-in for a counter, a running average or a log. It accepts updates and notes every other use."""
 
     read = False
 
@@ -150,7 +151,8 @@ class _WriteOnly:
         raise TypeError("the value is not available")
 
     append = extend = add = update = setdefault = get = add_ = _update
-    __add__ = __radd__ = __iadd__ = __getitem__ = __setitem__ = _update
+    __getitem__ = __setitem__ = __add__ = __radd__ = __sub__ = __rsub__ = _update
+    __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _update
     __getattr__ = __eq__ = __ne__ = __bool__ = __len__ = __iter__ = __contains__ = __hash__ = _read
 
 

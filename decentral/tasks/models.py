@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
-from math import nan, prod
+from math import ceil, nan, prod
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -454,13 +454,12 @@ class LoadedTorchTask:
             outputs, targets = batches[0] if len(batches) == 1 else map(torch.cat, zip(*batches, strict=True))
             if outputs.isnan().any():  # argmax would still pick a class
                 return dict.fromkeys(("loss", *self._metrics), nan)
-            loss = (
-                loss_sum / len(targets)
-                if self._findings.loss_by_batch
-                else self._loss(outputs, targets).item()
-            )
+            if not self._findings.loss_by_batch:
+                parts = ceil(len(targets) / (self._findings.loss_samples or len(targets)))
+                pairs = zip(outputs.tensor_split(parts), targets.tensor_split(parts), strict=True)
+                loss_sum = sum(self._loss(*pair).item() * len(pair[1]) for pair in pairs)
             scores = {name: float(metric(outputs, targets)) for name, metric in self._metrics.items()}
-        return {"loss": loss, **scores}
+        return {"loss": loss_sum / len(targets), **scores}
 
     def losses(self, x: FloatArray, split: Split, rows: IntArray) -> FloatArray:
         """Loss of flat model ``x`` on each of ``rows``."""

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, Literal, NamedTuple
+from weakref import WeakSet
 
 import torch
 
@@ -16,21 +17,24 @@ from decentral.tasks.draws import Draws
 from decentral.tasks.findings import Findings
 from decentral.tasks.flat_model import Factory, agree, named_tensors
 from decentral.tasks.inspection import inspect_model
-from decentral.tasks.inspection_steps import Steps
+from decentral.tasks.inspection_steps import Steps, is_small
 from decentral.tasks.models import LoadedTorchTask
 from decentral.tasks.own_data import read_split, with_owners
 from decentral.tasks.own_errors import refusing
 from decentral.tasks.own_module import ModuleFactory
-from decentral.tasks.own_objective import Objective, choose_objective
+from decentral.tasks.own_objective import Objective, choose_objective, spread
 from decentral.tasks.python_state import Snapshot
 from decentral.tasks.rows import IGNORED, Prepare, Rows
 from decentral.tasks.scores import Loss, Score
 from decentral.tasks.tracing import Trace
 
-_TRIED_ROWS = 2
+_TRIED_SIZES = 2, 16, 64
+"""Batch sizes with which a model is tried in turn: some losses and layers need a realistic batch."""
 _EVALUATION_BATCH = 256
 _ACTIVATION_BYTES = 1 << 26
 """The largest output of a layer in an evaluation batch; every trainer needs a few times as much memory."""
+_inspected: WeakSet[Any] = WeakSet()
+"""The cached functions that hold the outcome of an inspection."""
 
 
 class _Found(NamedTuple):
@@ -102,17 +106,34 @@ def task(
         where model and data do not fit.
     """
 
-    @cache  # once per process
-    def find() -> _Found:
-        def prepare_for(module: torch.nn.Module) -> Prepare:
-            return prepare or partial(_convert, kind=next(module.parameters()).dtype)
+    @cache
+    def read() -> dict[Split, Rows]:
+        return _read({"train": train, "test": test}, columns, owners, getattr(loss, "ignore_index", IGNORED))
 
-        factory = ModuleFactory(model, lambda module: prepare_for(module)(_first(splits["train"].inputs)))
-        splits = _read(
-            {"train": train, "test": test}, columns, owners, getattr(loss, "ignore_index", IGNORED)
+    def prepare_for(module: torch.nn.Module) -> Prepare:
+        return prepare or partial(_convert, kind=next(module.parameters()).dtype)
+
+    @cache
+    def find() -> _Found:
+        _inspected.add(find)
+        factory = ModuleFactory(
+            model, lambda module: prepare_for(module)(_samples(read()["train"].inputs, 2))
         )
-        with Draws():
-            module = factory()
+        errors = []
+        for size in _TRIED_SIZES:
+            with Draws():
+                module = factory()
+            try:
+                return examine(factory, module, size)
+            except ConfigError as error:
+                errors.append(error)
+                # A larger batch can only help if the user's code raised an exception.
+                if error.__cause__ is None or (size > _TRIED_SIZES[0] and not is_small(module)):
+                    break
+        raise errors[-1] if errors[-1].__cause__ is None else errors[0]
+
+    def examine(factory: Factory, module: torch.nn.Module, size: int) -> _Found:
+        splits = read()
         module.train()
         parameters = {name: value for name, value in module.named_parameters() if value.requires_grad}
         agree(module, _shapes(parameters))
@@ -120,12 +141,14 @@ def task(
         snapshot = Snapshot({"model": module, "loss": loss, "prepare": prepare, "augment": augment})
         try:
             with Draws():
-                outputs, most_samples = _try_forward(module, splits["train"].inputs, prepares, augment)
+                outputs, most_samples = _try_forward(
+                    module, _samples(splits["train"].inputs, size), prepares, augment
+                )
                 objective = choose_objective(splits, outputs, loss, metrics, higher_is_better)
         finally:
             snapshot.restore()
         with refusing("a training step fails", "correct the model or the loss"):
-            findings = inspect_model(factory, module, Steps(splits, prepares, augment, objective.loss))
+            findings = inspect_model(factory, module, Steps(splits, prepares, augment, objective.loss, size))
         tensors = named_tensors(module)
         changed = {name: tensors[name] for name in findings.statistics}
         return _Found(
@@ -202,6 +225,12 @@ def task(
     return OwnTask
 
 
+def forget_inspections() -> None:
+    """Inspect every task again when it is next used, since a script may have changed its variables."""
+    for find in _inspected:
+        find.cache_clear()
+
+
 def _read(
     given: Mapping[Split, Any], columns: tuple[str, str] | None, owners: tuple[Any, Any] | None, ignored: int
 ) -> dict[Split, Rows]:
@@ -217,24 +246,24 @@ def _shapes(tensors: Mapping[str, torch.Tensor]) -> Shapes:
     return tuple((name, tuple(value.shape)) for name, value in tensors.items())
 
 
-def _first(inputs: AnyArray) -> torch.Tensor:
-    return torch.from_numpy(inputs[[index % len(inputs) for index in range(_TRIED_ROWS)]])
+def _samples(inputs: AnyArray, size: int) -> torch.Tensor:
+    return torch.from_numpy(inputs[spread(len(inputs), size)])
 
 
 def _try_forward(
-    module: torch.nn.Module, inputs: AnyArray, prepare: Prepare, augment: Prepare | None
+    module: torch.nn.Module, batch: torch.Tensor, prepare: Prepare, augment: Prepare | None
 ) -> tuple[torch.Tensor, int]:
-    """Return the module's outputs for the first samples, and the largest evaluation batch that fits."""
-    batch, largest = _first(inputs), 1
+    """Return the module's outputs for ``batch``, and the largest evaluation batch that fits into memory."""
+    largest = 1
 
     def measure(module: torch.nn.Module, given: Any, output: Any) -> None:
         nonlocal largest
         if isinstance(output, torch.Tensor) and output.layout == torch.strided and not output.is_nested:
             largest = max(largest, output.nbytes // len(batch))
 
-    about = f"the model fails with inputs of shape {tuple(batch.shape)} and type {inputs.dtype}"
+    about = f"the model fails with inputs of shape {tuple(batch.shape)} and type {batch.numpy().dtype}"
     step = "correct it, or give a prepare that makes of them what it takes"
-    if inputs.dtype.kind != "f":
+    if not batch.is_floating_point():
         step += "; integers reach the model as int64, so convert features with astype(float)"
     with refusing(about, step), torch.nn.modules.module.register_module_forward_hook(measure), Trace():
         prepared = prepare(batch)

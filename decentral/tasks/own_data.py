@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from math import ceil
 from numbers import Real
 from typing import Any
 
@@ -17,9 +18,10 @@ from decentral.errors import ConfigError
 from decentral.tasks.base import Split
 from decentral.tasks.draws import Draws, drawn
 from decentral.tasks.own_errors import refusing
-from decentral.tasks.python_state import Snapshot
+from decentral.tasks.python_state import Snapshot, fingerprint
 from decentral.tasks.rows import Rows
 
+_REREAD_SAMPLES = 200
 _SAME_SHAPE = "all samples must be arrays of numbers with the same shape, so pad them to one size"
 
 
@@ -43,11 +45,21 @@ def read_split(split: Split, data: Any, columns: tuple[str, str] | None) -> Rows
             _check_memory(split, data[0] if isinstance(data[0], tuple | list) else (), len(data))
             inputs, targets = _columns(split, [data[index] for index in range(len(data))])
             used = [each for each in snapshot.changed() if each.path in snapshot.generators]
-            if split == "train" and (used or drawn() != before):
+            if split == "train" and (used or drawn() != before or _reads_differently(data, inputs)):
                 read = partial(_read_again, data)
         return replace(
             _checked(split, _array(split, "inputs", inputs), _array(split, "targets", targets)), read=read
         )
+
+
+def _reads_differently(data: Any, inputs: Sequence[Any]) -> bool:
+    """Return whether a second read gives other ``inputs``, whatever source of randomness ``data`` has."""
+    indices = range(0, len(inputs), ceil(len(inputs) / _REREAD_SAMPLES))
+    return any(fingerprint(_plain(data[index][0])) != fingerprint(_plain(inputs[index])) for index in indices)
+
+
+def _plain(sample: Any) -> Any:
+    return np.asarray(sample) if hasattr(sample, "__array_interface__") else sample  # as of a PIL image
 
 
 def _array(split: Split, name: str, values: Any) -> AnyArray:

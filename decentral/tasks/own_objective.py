@@ -6,13 +6,14 @@ import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from itertools import permutations
 from math import isfinite, prod
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
-from decentral import AnyArray
+from decentral import AnyArray, IntArray
 from decentral.errors import ConfigError
 from decentral.tasks.base import Metric, Split
 from decentral.tasks.own_errors import call_metric, refusing
@@ -26,7 +27,7 @@ from decentral.tasks.scores import (
     root_mean_squared_error,
     squared_error,
 )
-from decentral.tasks.tracing import Operation, Trace, storage_of
+from decentral.tasks.tracing import Operand, Trace, storage_of
 
 _OWN = "or give loss and metrics of your own"
 _TRIED_TARGETS = 16
@@ -51,7 +52,7 @@ def choose_objective(
 
     Args:
         splits: the data.
-        outputs: the model's outputs for the first training samples.
+        outputs: the model's outputs for the training samples that ``spread`` picks.
         loss: as given to ``decentral.task``.
         metrics: as given.
         higher_is_better: as given.
@@ -64,7 +65,7 @@ def choose_objective(
     labels = splits["train"].labels
     classes, targets = (
         labels.dtype.kind != "f",
-        torch.from_numpy(labels[np.arange(len(outputs)) % len(labels)]),
+        torch.from_numpy(labels[spread(len(labels), len(outputs))]),
     )
     trace = Trace()
     if loss is not None:
@@ -100,6 +101,11 @@ def choose_objective(
     return Objective(chosen, {"rmse": root_mean_squared_error}, Metric("rmse", higher_is_better=False))
 
 
+def spread(count: int, size: int) -> IntArray:
+    """Return ``size`` indices that are spread evenly over ``count`` samples, which may be sorted by class."""
+    return np.linspace(0, count - 1, size).astype(np.int64)
+
+
 def _failure(outputs: torch.Tensor, targets: torch.Tensor) -> str:
     kind = str(targets.dtype).removeprefix("torch.")
     shapes = f"outputs of shape {tuple(outputs.shape)} and {kind} targets of shape {tuple(targets.shape)}"
@@ -119,44 +125,34 @@ def _check_broadcasting(
 ) -> None:
     """Refuse a function that pairs every output with every target because their shapes differ."""
     trace = _traced(function, outputs, targets)
-    if (
-        outputs.numel() != targets.numel()
-        or prod(both := _broadcast_shape(outputs, targets)) <= targets.numel()
-    ):
-        return
-
-    def takes(operation: Operation, given: torch.Tensor) -> bool:
-        """Return whether ``operation`` takes values of ``given`` in their own shape, or already expanded."""
-        return any(
-            each.shape in (given.shape, both) and each.storage in unchanged_shape[given.shape]
-            for each in operation.inputs
-        )
-
-    operands = [each for operation in trace.operations for each in operation.inputs]
-    unchanged_shape = {
-        given.shape: {
-            each.storage
-            for each in operands
-            if each.shape == given.shape and storage_of(given) in trace.sources([each.storage])
-        }
-        for given in (outputs, targets)
-    }
-    if any(takes(operation, outputs) and takes(operation, targets) for operation in trace.operations):
-        raise ConfigError(
-            f"{what} compares every output with every target, because it broadcasts outputs of shape "
-            f"{_shape(outputs)} against targets of shape {_shape(targets)}; give both the same shape, for "
-            f"example with outputs.reshape(targets.shape)"
-        )
+    of_outputs, of_targets = storage_of(outputs), storage_of(targets)
+    before_expanding: dict[Operand, Operand] = {}
+    for name, inputs, results in trace.operations:
+        if name == "expand":  # torch's own losses broadcast their arguments first
+            before_expanding[results[0]] = inputs[0]
+        for first, second in permutations([before_expanding.get(each, each) for each in inputs], 2):
+            if not _pairs_all(first.shape, second.shape, targets.numel()):
+                continue
+            sources = [trace.sources([each.storage]) & {of_outputs, of_targets} for each in (first, second)]
+            if sources == [{of_outputs}, {of_targets}]:
+                raise ConfigError(
+                    f"{what} compares every output with every target, because it broadcasts outputs of shape "
+                    f"{_shape(first.shape)} against targets of shape {_shape(second.shape)}; give both the "
+                    f"same shape, for example with outputs.reshape(targets.shape)"
+                )
 
 
-def _broadcast_shape(outputs: torch.Tensor, targets: torch.Tensor) -> tuple[int, ...]:
+def _pairs_all(first: tuple[int, ...], second: tuple[int, ...], size: int) -> bool:
+    """Return whether two batches with ``size`` values each broadcast to more, as (N, 1) and (N,) do."""
+    if len(first) == len(second) or first[:1] != second[:1] or not prod(first) == prod(second) == size:
+        return False
     with suppress(ValueError):
-        return np.broadcast_shapes(outputs.shape, targets.shape)
-    return ()
+        return prod(np.broadcast_shapes(first, second)) > size
+    return False
 
 
-def _shape(batch: torch.Tensor) -> str:
-    return str(("N", *batch.shape[1:])).replace("'", "")
+def _shape(shape: tuple[int, ...]) -> str:
+    return str(("N", *shape[1:])).replace("'", "")
 
 
 def _check_metric(name: str, metric: Score, outputs: torch.Tensor, targets: torch.Tensor) -> None:
@@ -171,9 +167,7 @@ def _check_metric(name: str, metric: Score, outputs: torch.Tensor, targets: torc
 def _pulls_outputs_to_targets(loss: Loss, outputs: torch.Tensor, labels: AnyArray) -> bool:
     """Return whether ``loss`` is lower where the outputs equal the targets than at points around them."""
     extremes = [index // labels[0].size for index in (labels.argmin(), labels.argmax())]
-    targets = torch.from_numpy(
-        labels[[*np.linspace(0, len(labels) - 1, _TRIED_TARGETS).astype(int), *extremes]]
-    )
+    targets = torch.from_numpy(labels[[*spread(len(labels), _TRIED_TARGETS), *extremes]])
     exact = targets.reshape(-1, *outputs.shape[1:])
     shift = float(exact.abs().max()) + 1
 
@@ -187,9 +181,8 @@ def _pulls_outputs_to_targets(loss: Loss, outputs: torch.Tensor, labels: AnyArra
     if not isfinite(lowest):  # the loss may need something from the model's forward pass
         return True
     farther = exact + shift * (exact - exact.mean()).sign()  # a hinge loss is no higher there
-    return all(
-        loss_at(other) > lowest for other in (exact + shift, exact - shift, farther) if not other.equal(exact)
-    )
+    others = [other for other in (exact + shift, exact - shift, farther) if not other.equal(exact)]
+    return not any(loss_at(other) <= lowest for other in others)  # NaN, as of a logarithm, is not lower
 
 
 def _check_targets(split: Split, rows: Rows, outputs: torch.Tensor, *, classes: bool) -> None:

@@ -7,6 +7,7 @@ closures, default arguments and class attributes, and the contents of containers
 
 from __future__ import annotations
 
+import dis
 import gc
 import sys
 from argparse import Namespace
@@ -14,7 +15,7 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
-from functools import partial
+from functools import lru_cache, partial
 from io import IOBase
 from operator import is_, length_hint
 from pathlib import Path
@@ -33,8 +34,10 @@ MISSING: Any = object()
 
 _SCALARS = bool, int, float, complex, str, bytes, type(None), np.generic
 _SEQUENCES = list, tuple, deque, set, frozenset
-_MAX_ITEMS = 1_000
-"""Of a larger container, only the length is watched: it holds data, not the state of a model."""
+_MAX_EXPLORED_ITEMS = 100
+"""The items of a larger container are not explored: it holds data, not the state of a model."""
+_MAX_ITEMS = 10_000
+"""Of a larger container, only the length is watched."""
 _MAX_VALUES = 1 << 18
 """The values of a larger array or tensor are not copied. Changes to a tensor still show in its version."""
 _MAX_PARAMETER_VALUES = 1 << 12
@@ -216,8 +219,7 @@ class Snapshot:
         self._roots = dict(roots)
         for name in roots:
             self._watch(name, self._roots, name)
-        while self._queue:  # breadth first, so that every variable gets its shortest path
-            self._explore(*self._queue.popleft())
+        self._explore_queue()
 
     def changed(self, ignored: Collection[str] = ()) -> list[Variable]:
         """Return the variables that differ from the snapshot, except those whose path is ``ignored``."""
@@ -236,9 +238,23 @@ class Snapshot:
         for variable in self.changed(ignored):
             variable.restore()
 
+    def reset(self, restored: Collection[str], ignored: Collection[str]) -> None:
+        """Undo changes to the variables at the paths ``restored``, and accept others unless ``ignored``."""
+        for variable in self.changed(ignored):
+            if variable.path in restored:
+                variable.restore()
+            else:
+                variable.value, variable.contents = variable.get(), []
+                self._add_contents(variable, variable.value, variable.path, set())
+        self._explore_queue()
+
     def reaches(self, values: Iterable[object]) -> bool:
         """Return whether the search found any of these objects."""
         return any(id(value) in self._seen for value in values)
+
+    def _explore_queue(self) -> None:
+        while self._queue:  # breadth first, so that every variable gets its shortest path
+            self._explore(*self._queue.popleft())
 
     def _watch(self, path: str, holder: Any, key: str) -> Variable:
         if (id(holder), key) not in self._variables:
@@ -285,6 +301,8 @@ class Snapshot:
             return
         if not isinstance(container, tuple | frozenset):
             variable.contents.append(_Container(container))
+        if len(container) > _MAX_EXPLORED_ITEMS:
+            return
         # Items are named by position: the keys of hooks differ from one module to the next.
         for index, item in enumerate(container.values() if isinstance(container, dict) else container):
             self._add_contents(variable, item, f"{path}[{index}]", seen)
@@ -333,9 +351,10 @@ class Snapshot:
     def _explore_function(self, function: FunctionType) -> None:
         code, name = function.__code__, function.__name__
         if _is_users_file(code.co_filename):
-            for key in dict.fromkeys(_names_in(code)):
+            for key in _names_in(code, "LOAD_GLOBAL", "STORE_GLOBAL"):
                 self._watch(key, function.__globals__, key)
-                self._follow(key, sys.modules.get(key))  # an import inside the function
+            for key in _names_in(code, "IMPORT_NAME"):
+                self._follow(key, sys.modules.get(key))
             self._watch_all(name, vars(function))
             for key in ("__defaults__", "__kwdefaults__"):
                 self._watch(f"a default argument of {name}", function, key)
@@ -366,12 +385,14 @@ def _is_watched(key: Any) -> bool:
     return not key.startswith("__") or key in ("__call__", "__getitem__", "__wrapped__")
 
 
-def _names_in(code: CodeType) -> Iterator[str]:
-    """Yield the names of all globals and attributes that ``code`` and the functions inside it use."""
-    yield from filter(_is_watched, code.co_names)
+@lru_cache(maxsize=4096)
+def _names_in(code: CodeType, *instructions: str) -> list[str]:
+    """Return the names to which ``code`` and the functions inside it apply one of these instructions."""
+    names = [each.argval for each in dis.get_instructions(code) if each.opname in instructions]
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _names_in(constant)
+            names += _names_in(constant, *instructions)
+    return [*filter(_is_watched, dict.fromkeys(names))]
 
 
 def _is_users_file(file: str | None) -> bool:
@@ -392,7 +413,8 @@ def _is_users_class(kind: type) -> bool:
 
 def _holds_settings(kind: type) -> bool:
     containers = SimpleNamespace, Namespace, torch.utils.data.Dataset
-    return issubclass(kind, containers) or is_dataclass(kind) or _is_users_class(kind)
+    distribution = kind.__module__.startswith("scipy.stats")  # it can have its own generator
+    return issubclass(kind, containers) or distribution or is_dataclass(kind) or _is_users_class(kind)
 
 
 def fingerprint(value: Any, depth: int = 4) -> Any:
@@ -400,7 +422,8 @@ def fingerprint(value: Any, depth: int = 4) -> Any:
     if isinstance(value, _SCALARS):
         return repr(value)
     if isinstance(value, torch.Tensor):
-        dense = value.detach().to_dense().cpu().contiguous()
+        # A copy, because a tensor cannot be resized once numpy has seen its memory.
+        dense = value.detach().to_dense().cpu().resolve_conj().clone(memory_format=torch.contiguous_format)
         return value.shape, value.dtype, dense.view(-1).view(torch.uint8).numpy().tobytes()
     if isinstance(value, np.ndarray):
         return value.shape, value.tobytes()

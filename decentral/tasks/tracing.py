@@ -11,7 +11,6 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 from decentral.installed import is_installed
 
@@ -72,10 +71,20 @@ class Trace(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __torch_dispatch__(
         self, operation: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        kwargs, name, schema = kwargs or {}, operation.overloadpacket.__name__, operation._schema
+        profiler = sys.getprofile()
+        if profiler != self._note_call:
+            return self._run(operation, args, kwargs or {})
+        sys.setprofile(None)  # it would make this bookkeeping several times slower
+        try:
+            return self._run(operation, args, kwargs or {})
+        finally:
+            sys.setprofile(profiler)
+
+    def _run(self, operation: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        name, schema = operation.overloadpacket.__name__, operation._schema
         if name == "embedding":
             _check_indices(args[1], len(args[0]))
-        inputs, written = _operands((args, kwargs)), []
+        inputs, written = _operands([*args, *kwargs.values()]), []
         if schema.is_mutable:
             given = dict(zip([each.name for each in schema.arguments], args, strict=False)) | kwargs
             targets = [each.name for each in schema.arguments if each.alias_info and each.alias_info.is_write]
@@ -134,8 +143,10 @@ class Trace(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
 
 def _operands(values: Any) -> list[Operand]:
-    tensors = [each for each in tree_leaves(values) if isinstance(each, torch.Tensor)]
-    return [Operand(storage_of(each), () if each.is_nested else tuple(each.shape)) for each in tensors]
+    """Return the tensors in ``values``, which may be nested in lists."""
+    if isinstance(values, torch.Tensor):
+        return [Operand(storage_of(values), () if values.is_nested else tuple(values.shape))]
+    return [each for value in values for each in _operands(value)] if isinstance(values, list | tuple) else []
 
 
 def _check_indices(indices: torch.Tensor, rows: int) -> None:

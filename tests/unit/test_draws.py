@@ -103,8 +103,11 @@ def test_one_model_has_one_score(always: bool) -> None:
 
 def test_scores_are_of_evaluation_mode(loaded: LoadedTorchTask) -> None:
     test, module = loaded._splits["test"], loaded._computes.module
+    module.train()
+    module.get_submodule("last").eval()
+    modes = [part.training for part in module.modules()]
     scores = loaded.evaluate(loaded.initial(1), "test", np.arange(50))
-    assert all(part.training for part in module.modules())
+    assert [part.training for part in module.modules()] == modes
     loaded._load(loaded.initial(1))
     with torch.no_grad():
         output = module.eval()(torch.from_numpy(test.inputs[np.arange(50)]).flatten(1))

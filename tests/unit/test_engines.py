@@ -305,3 +305,39 @@ def test_a_regularizer_that_reaches_the_model_through_a_variable_follows_each_no
         assert loaded.evaluate(x, "test")["loss"] == pytest.approx(
             1e-9 * np.square(x[:32]).sum(), rel=1e-5, abs=0
         )
+
+
+def test_a_variable_that_the_user_changes_between_calls_takes_effect():
+    settings = {"weight": 1.0}
+
+    def loss(outputs, targets):
+        return 0 * outputs.sum() + settings["weight"]
+
+    loaded = load(lambda: nn.Linear(16, 2), loss=loss)
+    loaded.compiled = False
+    learner = loaded.learner(np.arange(66), Sgd(lr=0.1, batch=8, clip_norm=1.0))
+    for weight in (1.0, 5.0):
+        settings["weight"] = weight
+        assert learner.train(1, np.random.default_rng(0)) == weight
+
+
+FLIPS = {"probability": 0.0}
+
+
+def flip(inputs):
+    return -inputs if FLIPS["probability"] and np.random.rand() < FLIPS["probability"] else inputs
+
+
+FLIPPING = task(model=lambda: nn.Linear(16, 2), train=(X, Y), test=(X, Y), augment=flip)
+
+
+def test_every_run_of_a_script_inspects_the_model_again(tmp_path, monkeypatch):
+    (path := tmp_path / "flips.toml").write_text(
+        EXPERIMENT.partition("[[arm]]")[0].replace(":TASK", ":FLIPPING")
+    )
+    engines = []
+    for probability in (0.0, 0.3):
+        monkeypatch.setitem(FLIPS, "probability", probability)
+        run = decentral.run(path, executor="inline", report=False, out=tmp_path)
+        engines.append(json.loads((run.folder / "manifest.json").read_text())["jobs"][0]["engine"])
+    assert engines == ["compiled", "eager"]

@@ -172,3 +172,72 @@ def test_a_dataset_with_its_own_generator_is_read_again_for_every_batch(owners):
         losses.append([learner.train(1, np.random.default_rng(round_)) for round_ in range(3)])
     assert losses[0] == losses[1]
     assert len(set(losses[0])) == 3
+
+
+def test_a_dataset_with_an_unseeded_generator_is_read_again_for_every_batch():
+    class Unseeded(Noisy):
+        def __getitem__(self, index):
+            return X[index] + np.random.default_rng().normal(size=4), Y[index]
+
+    loaded = make(X, Y, 2, train=Unseeded()).load()
+    learner = loaded.learner(np.arange(1), Sgd(lr=0.0, batch=1))
+    learner.x[:] = loaded.initial(1)
+    assert len({learner.train(1, np.random.default_rng(0)) for _ in range(3)}) == 3
+
+
+def test_broadcasting_that_the_loss_causes_itself_is_refused():
+    with pytest.raises(ConfigError, match=r"\(N,\).*\(N, 1\)"):
+        make(
+            X, PRICES[:, None], loss=lambda outputs, targets: functional.mse_loss(outputs.squeeze(), targets)
+        )
+
+
+def test_a_regression_loss_with_a_limited_domain_keeps_the_rmse():
+    def logarithmic(outputs, targets):
+        return functional.mse_loss(outputs.log1p(), targets.log1p())
+
+    def positive():
+        return nn.Sequential(nn.Linear(4, 1), nn.Softplus())
+
+    assert make(X, np.abs(PRICES[:, None]), model=positive, loss=logarithmic).metric.name == "rmse"
+
+
+def test_a_loss_may_need_a_realistic_batch():
+    def hardest(outputs, targets):
+        return functional.cross_entropy(outputs, targets, reduction="none").topk(8).values.mean()
+
+    loaded = make(X, Y, 2, loss=hardest).load()
+    x = loaded.initial(1)
+    logits = X @ x[:8].reshape(2, 4).T + x[8:]
+    losses = np.log(np.exp(logits).sum(axis=1)) - logits[np.arange(60), Y]
+    assert loaded.evaluate(x, "test")["loss"] == pytest.approx(np.sort(losses)[-8:].mean(), rel=1e-5)
+
+
+def test_a_penalty_on_hooked_activations_covers_the_whole_test_split():
+    stored, inputs = {}, np.tile(X, (10, 1)) * np.arange(600, dtype=np.float32)[:, None]
+
+    def model():
+        layer = nn.Linear(4, 2)
+        layer.register_forward_pre_hook(lambda _, given: stored.update(inputs=given[0]))
+        return layer
+
+    def loss(outputs, targets):
+        return 0 * outputs.sum() + stored["inputs"].abs().mean()
+
+    loaded = make(inputs, np.tile(Y, 10), model=model, loss=loss).load()
+    assert loaded.evaluate(loaded.initial(1), "test")["loss"] == pytest.approx(
+        np.abs(inputs).mean(), rel=1e-5
+    )
+
+
+def test_a_loss_over_pairs_is_evaluated_in_blocks():
+    sizes = []
+
+    def contrastive(outputs, targets):
+        sizes.append(len(outputs))
+        return (outputs @ outputs.T * (targets[:, None] == targets)).mean()
+
+    loaded = make(np.tile(X, (50, 1)), np.tile(Y, 50), 2, loss=contrastive).load()
+    sizes.clear()
+    loaded.evaluate(loaded.initial(1), "test")
+    assert sizes == [1000] * 3
