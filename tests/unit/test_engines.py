@@ -235,7 +235,8 @@ def test_initial_weights_depend_on_the_seed_alone():
 
 def test_a_longer_sweep_reuses_the_runs_of_a_users_model(tmp_path):
     """The trials for the new batch size must not change what identifies the earlier runs."""
-    (path := tmp_path / "sweep.toml").write_text(EXPERIMENT.partition("[[arm]]")[0] + "[sweep]\n")
+    (tmp_path / "users_file.py").write_text(USERS_FILE)
+    (path := tmp_path / "sweep.toml").write_text(ONE_ARM + "[sweep]\n")
     reused = []
     for batches in ([11, 3], [11, 3, 33]):
         path.write_text(path.read_text().partition('"train.batch"')[0] + f'"train.batch" = {batches}\n')
@@ -321,23 +322,32 @@ def test_a_variable_that_the_user_changes_between_calls_takes_effect():
         assert learner.train(1, np.random.default_rng(0)) == weight
 
 
-FLIPS = {"probability": 0.0}
+USERS_FILE = """
+import numpy as np
+from torch import nn
+
+import decentral
+
+x = np.random.default_rng(0).normal(size=(66, 4))
+PROBABILITY = 0
 
 
 def flip(inputs):
-    return -inputs if FLIPS["probability"] and np.random.rand() < FLIPS["probability"] else inputs
+    return -inputs if PROBABILITY and np.random.rand() < PROBABILITY else inputs
 
 
-FLIPPING = task(model=lambda: nn.Linear(16, 2), train=(X, Y), test=(X, Y), augment=flip)
+data = x, x[:, 0] > 0
+TASK = decentral.task(model=lambda: nn.Linear(4, 2), train=data, test=data, augment=flip)
+if __name__ == "__main__":
+    for PROBABILITY in (0, 0.3):
+        decentral.run("flips.toml", set={"data.name": TASK}, report=False, out=f"runs/{PROBABILITY}")
+"""
+ONE_ARM = EXPERIMENT.partition("[[arm]]")[0].replace(__name__, "users_file")
 
 
-def test_every_run_of_a_script_inspects_the_model_again(tmp_path, monkeypatch):
-    (path := tmp_path / "flips.toml").write_text(
-        EXPERIMENT.partition("[[arm]]")[0].replace(":TASK", ":FLIPPING")
-    )
-    engines = []
-    for probability in (0.0, 0.3):
-        monkeypatch.setitem(FLIPS, "probability", probability)
-        run = decentral.run(path, executor="inline", report=False, out=tmp_path)
-        engines.append(json.loads((run.folder / "manifest.json").read_text())["jobs"][0]["engine"])
-    assert engines == ["compiled", "eager"]
+def test_every_run_of_a_script_inspects_the_model_again(tmp_path):
+    (tmp_path / "flips.toml").write_text(ONE_ARM)
+    (tmp_path / "users_file.py").write_text(USERS_FILE)
+    subprocess.run([sys.executable, "users_file.py"], cwd=tmp_path, check=True, capture_output=True)
+    manifests = [json.loads(path.read_text()) for path in sorted(tmp_path.glob("runs/*/*/manifest.json"))]
+    assert [manifest["jobs"][0]["engine"] for manifest in manifests] == ["compiled", "eager"]
