@@ -11,7 +11,7 @@ if TYPE_CHECKING:  # numpy takes longer to import than the command line to answe
     from numpy.typing import NDArray
 
     from decentral.launch.notebook import read, run
-    from decentral.tasks.own import task
+    from decentral.tasks.custom.task import task
 
 __version__ = "0.1.0"
 __all__ = ["read", "run", "task"]
@@ -29,9 +29,9 @@ INFINITE_NS = 1 << 62
 def __getattr__(name: str) -> Any:
     """``task``, ``run`` and ``read`` are imported when they are asked for."""
     if name == "task":
-        from decentral.tasks import own
+        from decentral.tasks.custom.task import task
 
-        return own.task
+        return task
     if name in ("run", "read"):
         from decentral.launch import notebook
 

@@ -129,7 +129,7 @@ def run(
             path, text = Path(experiment), None
             beside = path.parent
         files = _class_files([experiment, set])
-        if (own_tasks := sys.modules.get("decentral.tasks.own")) is not None:  # it would import torch
+        if (own_tasks := sys.modules.get("decentral.tasks.custom.task")) is not None:  # it would import torch
             own_tasks.forget_inspections()
         loaded = load(path, overrides, seeds, source=text, beside=beside, anew=True)
         _check_class_files(files)

@@ -1,4 +1,4 @@
-"""What is known about a model before it is trained; ``decentral.tasks.inspection`` finds it out."""
+"""What is known about a model before it is trained; ``decentral.tasks.custom.inspection`` finds it out."""
 
 from __future__ import annotations
 

@@ -22,8 +22,8 @@ from decentral.tasks.draws import Draws
 if TYPE_CHECKING:
     import torch
 
+    from decentral.tasks.custom.python_state import Snapshot, Variable
     from decentral.tasks.generators import Generator
-    from decentral.tasks.python_state import Snapshot, Variable
 
 Factory: TypeAlias = "Callable[[], torch.nn.Module]"
 
@@ -109,7 +109,7 @@ class FlatModel:
         self._x = torch.from_numpy(aligned(size_of(shapes))).to(device)
         aliased: set[int] = set()
         if user_code is not None:
-            from decentral.tasks import python_state
+            from decentral.tasks.custom import python_state
 
             groups = python_state.memory_groups(self.module)
             aliased = {id(each) for group in groups if len(group) > 1 for each in group}

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     import torch
 
     from decentral.tasks._compiled_module import CompiledModule
-    from decentral.tasks.engines import FastEngines
+    from decentral.tasks._engines import FastEngines
 
 AnyLearner: TypeAlias = "CompiledLearner | StackedLearner | TorchLearner"
 
@@ -103,7 +103,9 @@ class LoadedTorchTask:
         augment: Prepare | None = None,
         findings: Findings | None = None,
     ) -> None:
-        self._given_findings = findings
+        # A user's subclass of a shipped task may have replaced its model.
+        subclassed = task is not None and not type(task).__module__.startswith("decentral.")
+        self._given_findings = None if subclassed and findings and findings.shipped else findings
         self.recomputes, self._task = recomputes, task
         self._augment = augment
         self._name, self._splits, self._batch = name, splits, batch
@@ -291,8 +293,8 @@ class LoadedTorchTask:
     def _findings(self) -> Findings:
         if self._given_findings is not None:
             return self._given_findings
-        from decentral.tasks.inspection import inspect_model
-        from decentral.tasks.inspection_steps import Steps
+        from decentral.tasks.custom.inspection import inspect_model
+        from decentral.tasks.custom.inspection_steps import Steps
 
         with Draws():
             module = self._factory()
@@ -302,8 +304,8 @@ class LoadedTorchTask:
 
     @cached_property
     def _fast_engines(self) -> FastEngines:
-        from decentral.tasks.engine_trial import Reference
-        from decentral.tasks.engines import FastEngines
+        from decentral.tasks._engine_trial import Reference
+        from decentral.tasks._engines import FastEngines
 
         reference = Reference(self._computes, self._splits["train"], self._loss, self._prepare_to_train)
         return FastEngines(reference, self._findings)
@@ -325,7 +327,7 @@ class LoadedTorchTask:
         """
         if self._findings.shipped:
             return
-        from decentral.tasks.inspection_steps import Steps
+        from decentral.tasks.custom.inspection_steps import Steps
 
         model, steps = self._computes, Steps(self._splits, self._prepare, self._augment, self._loss)
         model.load(draw(self._factory, self._shapes, 0))

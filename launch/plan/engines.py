@@ -11,7 +11,6 @@ from decentral.launch.experiment.registry import module_of
 from decentral.launch.experiment.run import Run
 from decentral.launch.run_folder.checkpoints import Checkpoint
 from decentral.launch.worker.learning import all_batch_sizes, load_learning, load_task, shards
-from decentral.launch.worker.trainers import Trainer
 from decentral.simulation.checkpoint import decode
 from decentral.tasks.base import Compilable, Engine, LoadedTask
 
@@ -93,6 +92,8 @@ def checkpoint_mismatch(run: Run, checkpoint: Checkpoint) -> str | None:
     if metric != run.world.outline.metric.name:
         return f"it was evaluated by {metric}, and the task's metric is {run.world.outline.metric.name}"
     if training.train.device == "cpu":
+        from decentral.launch.worker.trainers import Trainer  # it imports zmq, which validate does not need
+
         shapes = {name: tuple(shape) for name, _, shape in Trainer(load_learning(training, {})).state}
         state = {name: value for name, value in saved["learner"].items() if name != "noisy_updates"}
         if any(shapes.get(name) != value.shape for name, value in state.items()):

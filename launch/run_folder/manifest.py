@@ -155,7 +155,8 @@ class Manifest:
                 {
                     "arm": job.arm.name,
                     "seed": job.seed,
-                    **_training(job),
+                    "engine": job.engine,
+                    "compiled": job.arm.train.compile and job.engine not in ("batched", "eager"),
                     "folder": str(job.folder.path.relative_to(folder.path)),
                     **_WAITING,
                     "identity": job.identity,
@@ -184,7 +185,12 @@ class Manifest:
         """
         jobs, origins = list(content["jobs"]), []
         for job in left:
-            jobs[job.number] = {**jobs[job.number], **_WAITING, **_training(job), "identity": job.identity}
+            jobs[job.number] = {
+                **jobs[job.number],
+                **_WAITING,
+                "engine": job.engine,
+                "identity": job.identity,
+            }
             at = job.resumed
             checkpoint = at and {"number": at.number, "rounds": at.rounds, "time_s": at.time_s}
             about = {"arm": job.arm.name, "seed": job.seed, "identity": job.identity}
@@ -231,13 +237,6 @@ class Manifest:
         about = {key: getattr(outcome, key) for key in ("state", "cause", "exit_code", "distrust")}
         self._content.update(ended_utc=_utc(), **about)
         self.write()
-
-
-def _training(job: Job) -> dict[str, Any]:
-    return {
-        "engine": job.engine,
-        "compiled": job.arm.train.compile and job.engine not in ("batched", "eager"),
-    }
 
 
 def let_go(folder: RunFolder) -> None:

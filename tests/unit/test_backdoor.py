@@ -18,10 +18,10 @@ from decentral.launch.plan.compose import compose
 from decentral.launch.worker.learning import load_learning
 from decentral.tasks.backdoor import Trigger, backdoored, trigger_for
 from decentral.tasks.base import Sgd
+from decentral.tasks.custom.task import task
 from decentral.tasks.images import Digits
 from decentral.tasks.lanes import StackedLearner
 from decentral.tasks.models import LoadedTorchTask
-from decentral.tasks.own import task
 from decentral.tasks.rows import Rows
 from tests.harness import arm, arm_of, run
 

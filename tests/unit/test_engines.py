@@ -132,24 +132,34 @@ def test_a_schedule_gives_sgd_its_momentum(base, engine):
     np.testing.assert_allclose(learner.x, expected, atol=1e-5)
 
 
+GUARDED = """
+import numpy as np
+from torch import nn
+
+from decentral import task
+
+x = np.random.default_rng(0).normal(size=(66, 4))
+
+
 class Guarded(nn.Module):
     def __init__(self):
         super().__init__()
-        self.norm, self.head = nn.BatchNorm1d(16), nn.Linear(16, 2)
+        self.norm, self.head = nn.BatchNorm1d(4), nn.Linear(4, 2)
 
     def forward(self, inputs):
         return self.head(self.norm(inputs) if len(inputs) > 1 else inputs)
 
 
-TASK = task(model=Guarded, train=(X, Y), test=(X, Y))
-EXPERIMENT = f"""
+TASK = task(model=Guarded, train=(x, x[:, 0] > 0), test=(x, x[:, 0] > 0))
+"""
+EXPERIMENT = """
 name = "engines"
 nodes = 2
 algorithm = "dpsgd"
 topology = "complete"
-data = {{ name = "{__name__}:TASK", partition = "iid" }}
-train = {{ lr = 0.1, batch = 11, local_steps = 3 }}
-run = {{ max_rounds = 4, test_after = 1 }}
+data = { name = "users_file:TASK", partition = "iid" }
+train = { lr = 0.1, batch = 11, local_steps = 3 }
+run = { max_rounds = 4, test_after = 1 }
 [[arm]]
 name = "full batches"
 [[arm]]
@@ -160,6 +170,7 @@ train.batch = 8
 
 def test_validate_and_the_manifest_name_the_engine_of_each_arm(tmp_path):
     """Each node has 33 samples, so only batches of 8 leave one sample over."""
+    (tmp_path / "users_file.py").write_text(GUARDED)
     (path := tmp_path / "engines.toml").write_text(EXPERIMENT)
     shown = CliRunner().invoke(app, ["validate", str(path)]).output
     assert "training engine of full batches: compiled" in shown
@@ -259,7 +270,7 @@ def test_a_longer_sweep_reuses_the_runs_of_a_users_model(tmp_path):
 def test_tasks_of_two_files_with_the_same_class_name_are_kept_apart(tmp_path):
     for name, rows in (("first_task", 100), ("second_task", 200)):
         (tmp_path / f"{name}.py").write_text(SUBSET.format(rows=rows))
-    text = EXPERIMENT.partition("[[arm]]")[0].replace(f"{__name__}:TASK", "first_task:Subset")
+    text = EXPERIMENT.partition("[[arm]]")[0].replace("users_file:TASK", "first_task:Subset")
     (path := tmp_path / "two.toml").write_text(
         f'{text}[sweep]\n"data.name" = ["first_task:Subset", "second_task:Subset"]\n'
     )
@@ -342,7 +353,7 @@ if __name__ == "__main__":
     for PROBABILITY in (0, 0.3):
         decentral.run("flips.toml", set={"data.name": TASK}, report=False, out=f"runs/{PROBABILITY}")
 """
-ONE_ARM = EXPERIMENT.partition("[[arm]]")[0].replace(__name__, "users_file")
+ONE_ARM = EXPERIMENT.partition("[[arm]]")[0]
 
 
 def test_every_run_of_a_script_inspects_the_model_again(tmp_path):

@@ -13,8 +13,8 @@ from decentral.node.curious import Curious
 from decentral.seeding import Seeds
 from decentral.tasks._leakage import Seen, linkability, membership
 from decentral.tasks.base import Sgd
+from decentral.tasks.custom.task import task
 from decentral.tasks.models import LoadedTorchTask
-from decentral.tasks.own import task
 
 ROWS, CLASSES = 120, 4
 

@@ -21,14 +21,14 @@ import torch
 
 from decentral import AnyArray
 from decentral.errors import ConfigError
+from decentral.tasks.custom.inspection_steps import Steps, is_small, reproducibly
+from decentral.tasks.custom.inspection_tensors import Observation, derived_from_weights
+from decentral.tasks.custom.inspection_variables import Replay, Variables, classify_variables, close
+from decentral.tasks.custom.python_state import Snapshot, fingerprint
+from decentral.tasks.custom.tracing import Operation, Trace, storage_of
 from decentral.tasks.draws import Draws
 from decentral.tasks.findings import Findings
 from decentral.tasks.flat_model import Factory, FlatModel, UserCode, flatten, named_tensors
-from decentral.tasks.inspection_steps import Steps, is_small, reproducibly
-from decentral.tasks.inspection_tensors import Observation, derived_from_weights
-from decentral.tasks.inspection_variables import Replay, Variables, classify_variables, close
-from decentral.tasks.python_state import Snapshot, fingerprint
-from decentral.tasks.tracing import Operation, Trace, storage_of
 
 _INDEXING = {"embedding", "_embedding_bag", "index", "index_select", "gather", "scatter", "scatter_"}
 _MAX_COLUMNS = 64
@@ -196,7 +196,7 @@ def _loss_reads_activations(module: torch.nn.Module, steps: Steps) -> bool:
         expected = steps.loss_of(outputs, places)
     steps.outputs(module, steps.places(steps.size, seed=1))
     with Draws():
-        return fingerprint(steps.loss_of(outputs, places)) != fingerprint(expected)
+        return bool(fingerprint(steps.loss_of(outputs, places)) != fingerprint(expected))
 
 
 def _most_samples_for_loss(module: torch.nn.Module, steps: Steps) -> int | None:
@@ -210,4 +210,5 @@ def _most_samples_for_loss(module: torch.nn.Module, steps: Steps) -> int | None:
     power = round(log2(largest[1] / largest[0]))
     if power < 2:
         return None
-    return max(4 * steps.size, round(4 * steps.size * (_MAX_LOSS_VALUES / largest[1]) ** (1 / power)))
+    growth: float = (_MAX_LOSS_VALUES / largest[1]) ** (1 / power)
+    return round(4 * steps.size * max(1.0, growth))

@@ -16,7 +16,8 @@ import torch
 from decentral import AnyArray, IntArray
 from decentral.errors import ConfigError
 from decentral.tasks.base import Metric, Split
-from decentral.tasks.own_errors import call_metric, refusing
+from decentral.tasks.custom.refusals import call_metric, refusing
+from decentral.tasks.custom.tracing import Operand, Trace, storage_of
 from decentral.tasks.rows import Rows
 from decentral.tasks.scores import (
     Loss,
@@ -27,7 +28,6 @@ from decentral.tasks.scores import (
     root_mean_squared_error,
     squared_error,
 )
-from decentral.tasks.tracing import Operand, Trace, storage_of
 
 _OWN = "or give loss and metrics of your own"
 _TRIED_TARGETS = 16

@@ -14,11 +14,11 @@ from decentral import FloatArray
 from decentral.compiled.tensors import Unknown
 from decentral.tasks import _compiled_module
 from decentral.tasks._descent import descent
+from decentral.tasks._engine_trial import Batch, FastEngine, Reference, Settings
 from decentral.tasks.base import Sgd
 from decentral.tasks.compiled_learner import CompiledSteps
-from decentral.tasks.engine_trial import Batch, FastEngine, Reference, Settings
+from decentral.tasks.custom.inspection_steps import reproducibly
 from decentral.tasks.findings import Findings
-from decentral.tasks.inspection_steps import reproducibly
 from decentral.tasks.lanes import Lanes, find_lanes
 from decentral.tasks.rows import Prepare, Rows
 

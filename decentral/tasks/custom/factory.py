@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from decentral.errors import ConfigError
+from decentral.tasks.custom.python_state import Snapshot, memory_groups
+from decentral.tasks.custom.refusals import refusing
 from decentral.tasks.flat_model import Factory, in_mode
 from decentral.tasks.generators import preserved, reseed
-from decentral.tasks.own_errors import refusing
-from decentral.tasks.python_state import Snapshot, memory_groups
 
 _built: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
 """The trained parameters of all modules that were built, by their id."""

@@ -10,15 +10,15 @@ import torch
 
 from decentral import FloatArray
 from decentral.errors import ConfigError
+from decentral.tasks.custom.inspection_steps import CYCLE, Steps
+from decentral.tasks.custom.inspection_tensors import Observation
+from decentral.tasks.custom.python_state import Variable, fingerprint
 from decentral.tasks.draws import Draws
 from decentral.tasks.flat_model import (
     USE_A_BUFFER,
     FlatModel,
     describe_change,
 )
-from decentral.tasks.inspection_steps import CYCLE, Steps
-from decentral.tasks.inspection_tensors import Observation
-from decentral.tasks.python_state import Variable, fingerprint
 
 Hook: TypeAlias = Callable[[], None]
 

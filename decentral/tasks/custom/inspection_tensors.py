@@ -9,6 +9,9 @@ import torch
 
 from decentral.errors import ConfigError
 from decentral.tasks.batch_statistics import averaging, normalising
+from decentral.tasks.custom.inspection_steps import CYCLE, Steps, is_small
+from decentral.tasks.custom.python_state import Snapshot, fingerprint, memory_groups
+from decentral.tasks.custom.tracing import Trace, storage_of
 from decentral.tasks.draws import Draws, drawn_without_torch
 from decentral.tasks.flat_model import (
     USE_A_BUFFER,
@@ -16,9 +19,6 @@ from decentral.tasks.flat_model import (
     describe_change,
     named_tensors,
 )
-from decentral.tasks.inspection_steps import CYCLE, Steps, is_small
-from decentral.tasks.python_state import Snapshot, fingerprint, memory_groups
-from decentral.tasks.tracing import Trace, storage_of
 
 _BRANCHING_STEPS = 16
 """Steps for a model that branches: a layer that is skipped half of the time is missed once in 65,536."""

@@ -13,20 +13,20 @@ import torch
 from decentral import AnyArray
 from decentral.errors import ConfigError
 from decentral.tasks.base import Metric, PartlyExchanged, Shapes, Split, Task
+from decentral.tasks.custom.data import read_split, with_owners
+from decentral.tasks.custom.factory import ModuleFactory
+from decentral.tasks.custom.inspection import inspect_model
+from decentral.tasks.custom.inspection_steps import Steps, is_small
+from decentral.tasks.custom.objective import Objective, choose_objective, spread
+from decentral.tasks.custom.python_state import Snapshot
+from decentral.tasks.custom.refusals import refusing
+from decentral.tasks.custom.tracing import Trace
 from decentral.tasks.draws import Draws
 from decentral.tasks.findings import Findings
 from decentral.tasks.flat_model import Factory, agree, named_tensors
-from decentral.tasks.inspection import inspect_model
-from decentral.tasks.inspection_steps import Steps, is_small
 from decentral.tasks.models import LoadedTorchTask
-from decentral.tasks.own_data import read_split, with_owners
-from decentral.tasks.own_errors import refusing
-from decentral.tasks.own_module import ModuleFactory
-from decentral.tasks.own_objective import Objective, choose_objective, spread
-from decentral.tasks.python_state import Snapshot
 from decentral.tasks.rows import IGNORED, Prepare, Rows
 from decentral.tasks.scores import Loss, Score
-from decentral.tasks.tracing import Trace
 
 _TRIED_SIZES = 2, 16, 64
 """Batch sizes with which a model is tried in turn: some losses and layers need a realistic batch."""

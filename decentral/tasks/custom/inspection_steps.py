@@ -13,10 +13,10 @@ import torch
 
 from decentral import IntArray
 from decentral.tasks.base import Split
+from decentral.tasks.custom.tracing import Trace
 from decentral.tasks.flat_model import in_mode
 from decentral.tasks.rows import Prepare, Rows
 from decentral.tasks.scores import Loss
-from decentral.tasks.tracing import Trace
 
 CYCLE = 3
 """The number of steps after which the batch sizes repeat. The first cycle is traced."""

@@ -16,9 +16,9 @@ import psutil
 from decentral import AnyArray, IntArray
 from decentral.errors import ConfigError
 from decentral.tasks.base import Split
+from decentral.tasks.custom.python_state import Snapshot, fingerprint
+from decentral.tasks.custom.refusals import refusing
 from decentral.tasks.draws import Draws, drawn
-from decentral.tasks.own_errors import refusing
-from decentral.tasks.python_state import Snapshot, fingerprint
 from decentral.tasks.rows import Rows
 
 _REREAD_SAMPLES = 200

@@ -26,8 +26,8 @@ import numpy as np
 import torch
 
 from decentral.installed import PACKAGE, is_installed
+from decentral.tasks.custom.tracing import Storage, storage_of
 from decentral.tasks.generators import Generator, get_state, has_private_state, is_generator, set_state
-from decentral.tasks.tracing import Storage, storage_of
 
 MISSING: Any = object()
 """The value of a variable that does not exist."""

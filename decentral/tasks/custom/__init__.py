@@ -1,0 +1,1 @@
+"""Tasks from a user's model and data, and the inspection of their code. These modules import torch."""
