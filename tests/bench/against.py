@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 HERE = Path(__file__).parents[2]
@@ -54,6 +55,11 @@ def main() -> None:
     )
     parser.add_argument("--repeats", type=int, default=1)
     parser.add_argument("--here", default="", help="options of this checkout: --here='--executor inline'")
+    parser.add_argument(
+        "--together",
+        action="store_true",
+        help="run both at the same time: the ratio of CPU times is steadier, that of wall times meaningless",
+    )
     options, more = parser.parse_known_args()
     file = Path(options.experiment)
     arguments = [str(file.resolve()) if file.exists() else options.experiment, *more]
@@ -67,10 +73,9 @@ def main() -> None:
                 (earlier / "decentral" / room).symlink_to(earlier / room)
         try:
             for _ in range(options.repeats):
-                (wall_s, cpu_s), (earlier_wall_s, earlier_cpu_s) = (
-                    run(HERE, [*arguments, *options.here.split()]),
-                    run(earlier, arguments),
-                )
+                with ThreadPoolExecutor(2 if options.together else 1) as pool:
+                    both = pool.map(run, (HERE, earlier), ([*arguments, *options.here.split()], arguments))
+                    (wall_s, cpu_s), (earlier_wall_s, earlier_cpu_s) = both
                 ratios.append((wall_s / earlier_wall_s, cpu_s / earlier_cpu_s))
                 measured = {"wall_s": wall_s, "cpu_s": cpu_s, "earlier_wall_s": earlier_wall_s}
                 measured |= {"earlier_cpu_s": earlier_cpu_s}
