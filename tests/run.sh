@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Every check of this repository: ruff, mypy, import-linter, the documentation, then tests. Non-zero where any of them fails.
 #
-#   tests/run.sh                  tests of units, of all algorithms, and a dozen runs: 15 minutes on two cores
-#   tests/run.sh --full           all tests, an hour; as root also those of emulated hosts (tests/lab)
+#   tests/run.sh                  tests of units, algorithms, engines and whole runs: 30 to 45 minutes on two cores
+#   tests/run.sh --full           all tests, over an hour; as root also those of emulated hosts (tests/lab)
 #   tests/run.sh ARGUMENTS ...    the tests that pytest chooses by them, such as tests/integration or -k name
 #
 # Tests that need a data set look for it in the folder DECENTRAL_DATA; where it is unset they are skipped,
