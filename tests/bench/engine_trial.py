@@ -1,10 +1,11 @@
 """What the checks of a user's model add to a short run: ``python -m tests.bench.engine_trial COMMIT``.
 
 Runs two small custom models in this checkout and in an earlier commit, in turns. The difference between
-``cpu_s`` and ``earlier_cpu_s`` is the cost of the inspection and the trial. Options after the commit go to
-``tests.bench.against``, such as ``--repeats 5 --executor inline``.
+``cpu_s`` and ``earlier_cpu_s`` is the cost of the inspection and the trial. Other options go to
+``decentral run``, such as ``--executor inline``.
 """
 
+import argparse
 import subprocess
 import sys
 import tempfile
@@ -43,20 +44,18 @@ run = {{ max_rounds = 10, test_after = 5 }}
 
 
 def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("commit")
+    parser.add_argument("--repeats", default="1")
+    parser.add_argument("--together", action="store_true", help="run both commits at the same time")
+    options, more = parser.parse_known_args()
+    more += ["--no-report", "--repeats", options.repeats, *["--together"] * options.together]
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "small_models.py").write_text(MODELS, encoding="utf-8")
         for name in ("MLP", "CNN"):
             (file := Path(folder, f"{name}.toml")).write_text(EXPERIMENT.format(name=name), encoding="utf-8")
             print(name, flush=True)
-            command = [
-                sys.executable,
-                "-m",
-                "tests.bench.against",
-                sys.argv[1],
-                file,
-                "--no-report",
-                *sys.argv[2:],
-            ]
+            command = [sys.executable, "-m", "tests.bench.against", options.commit, file, *more]
             subprocess.run(command, check=True)
 
 
