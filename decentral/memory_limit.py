@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import resource
 from decimal import Decimal
 
 from decentral.errors import ConfigError, format_problem
+from decentral.system import read_memory_limits
 
 
 def available_bytes() -> int:
@@ -13,8 +13,7 @@ def available_bytes() -> int:
     import psutil  # Only the launcher checks sizes, and other hosts may lack this package.
 
     available: int = psutil.virtual_memory().available
-    limit, _ = resource.getrlimit(resource.RLIMIT_AS)
-    if limit == resource.RLIM_INFINITY:
+    if (limit := read_memory_limits().get("-v")) is None:
         return available
     used: int = psutil.Process().memory_info().vms
     return max(0, min(available, limit - used))

@@ -38,7 +38,6 @@ from decentral.launch.experiment.schema import Arm, Experiment, arm_folder_names
 from decentral.launch.experiment.sweep import tuned_scenario_notes
 from decentral.launch.hosts.hosts import Hosts
 from decentral.launch.hosts.needed_code import collect_user_code
-from decentral.launch.hosts.probe import collect_facts
 from decentral.launch.hosts.remote import ENVIRONMENT, spawn
 from decentral.launch.hosts.requirements import check_facts, check_local_resources
 from decentral.launch.hosts.script_code import record_script_line
@@ -79,6 +78,7 @@ from decentral.launch.run_folder.input_files import (
     use_input_copies,
 )
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest, Outcome, get_code_versions
+from decentral.system import collect_local_facts
 
 if TYPE_CHECKING:
     from decentral.launch.executors.cluster import ClusterExecutor
@@ -454,7 +454,7 @@ def _open_session(
             # Fork only without other threads (notebooks have some): their locks would stay held in the child.
             with closing(InlineExecutor(parallel=threading.active_count() == 1)) as executor:
                 yield Session(
-                    options, display, executor, {"localhost": collect_facts(options.out)}, interruption
+                    options, display, executor, {"localhost": collect_local_facts(options.out)}, interruption
                 )
             return
         from decentral.launch.executors.cluster import ClusterExecutor
@@ -474,7 +474,7 @@ def _open_session(
             cluster = _create_remote_executor(options.hosts, user_modules, options, display)
         with closing(cluster):
             cluster.start(interruption)  # the agents import torch while the run folder is set up
-            host_facts: HostFacts = {"localhost": collect_facts(options.out)}
+            host_facts: HostFacts = {"localhost": collect_local_facts(options.out)}
             if options.hosts is not None:
                 host_facts = cluster.wait_for_hosts(interruption)
                 if _may_compile(specs):

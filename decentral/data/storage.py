@@ -6,8 +6,6 @@ so other processes never see an incomplete entry.
 
 from __future__ import annotations
 
-import ctypes
-import fcntl
 import hashlib
 import os
 import shutil
@@ -21,6 +19,7 @@ import numpy as np
 
 from decentral import AnyArray
 from decentral.errors import PreflightError
+from decentral.system import find_c_function, lock_file
 
 
 def data_folder() -> Path:
@@ -156,7 +155,7 @@ def _write_arrays(folder: Path, arrays: dict[str, AnyArray | ChunkedArray]) -> N
     # Return the memory to the system. With raised malloc thresholds, freed arrays would stay in the heap, and
     # every fork would copy their page tables.
     arrays.clear()
-    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+    if trim := find_c_function("malloc_trim"):
         trim(0)
 
 
@@ -220,5 +219,5 @@ def file_lock(path: Path) -> Iterator[None]:
         path.parent.mkdir(0o775, parents=True, exist_ok=True)  # compiled code is kept below the cache folder
         file = path.open("a")
     with file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+        lock_file(file.fileno())
         yield

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import copy
-import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -21,6 +20,7 @@ from decentral import AnyArray
 from decentral.data.storage import data_folder, hash_file_contents, load_cached_arrays
 from decentral.errors import DataError, format_problem, prefix_config_errors
 from decentral.files.text import decode_text
+from decentral.system import count_cores
 from decentral.tasks._causality import USE_CAUSAL, check_behavior, check_config, vocabulary_size
 from decentral.tasks._model_files import (
     CONFIG,
@@ -277,7 +277,7 @@ def _extract_features(model: str, images: str, pixels: int) -> dict[str, AnyArra
             return module((resized - mean) / deviation).logits.numpy(), labels
 
     arrays: dict[str, AnyArray] = {}
-    with _one_thread(), ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+    with _one_thread(), ThreadPoolExecutor(count_cores()) as pool:
         for split in _SPLITS:
             parts = [*pool.map(partial(extract_batch, split), range(0, loaded.rows(split), _FEATURE_BATCH))]
             inputs, labels = map(np.concatenate, zip(*parts, strict=True))

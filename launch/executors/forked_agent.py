@@ -21,8 +21,9 @@ from threadpoolctl import threadpool_limits
 from decentral.launch.hosts.hosts import Host
 from decentral.launch.hosts.remote import LocalStarter
 from decentral.launch.process.lifecycle import die_with_parent
+from decentral.system import HANGUP_SIGNAL, INTERRUPT_SIGNALS
 
-_HANDLED_SIGNALS = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
+_HANDLED_SIGNALS = {*INTERRUPT_SIGNALS, *filter(None, [HANGUP_SIGNAL])}
 
 
 def can_fork() -> bool:

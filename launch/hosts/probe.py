@@ -1,7 +1,8 @@
 """The probe: a small program that inspects a host and prepares it for a run.
 
 The launcher sends the source of this file to hosts that may not have decentral (see
-``launch/hosts/remote.py``), so the file must use only the standard library.
+``launch/hosts/remote.py``), so the file must use only the standard library. Hosts run Linux. The
+launcher also uses helpers from this file, so macOS and Windows must be able to import it.
 
 The probe answers requests from the launcher, each of which is one line of JSON (see ``main``). Only the
 requests ``use``, ``precompile`` and ``install`` change files on the host. After the request ``become``, the
@@ -10,7 +11,6 @@ same process continues as the agent, which runs the nodes of the host.
 
 from __future__ import annotations
 
-import fcntl
 import getpass
 import hashlib
 import hmac
@@ -22,7 +22,6 @@ import math
 import os
 import platform
 import re
-import resource
 import runpy
 import select
 import shutil
@@ -103,27 +102,47 @@ def try_writing(folder: str | Path) -> None:
 
 def _nearest_existing_folder(path: str) -> str:
     """Return ``path`` if it is a folder, or else its closest ancestor that exists."""
-    while not os.path.isdir(path):
+    path = os.path.abspath(path)
+    while not os.path.isdir(path) and path != os.path.dirname(path):  # a Windows drive may not exist
         path = os.path.dirname(path)
     return path
 
 
-def collect_facts(folder: Path) -> dict[str, Any]:
+class Hardware(NamedTuple):
+    """The processor and memory of a machine, and its limit on open files (-1 if it has none)."""
+
+    cores: int
+    cpu: str
+    memory_bytes: int | None
+    memory_available: int
+    nofile_hard: int
+
+
+def _inspect_hardware() -> Hardware:
+    import resource  # Windows does not have this module
+
+    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return Hardware(
+        cores=core_count(),
+        cpu=cpu_model(),
+        memory_bytes=read_number(Path("/proc/meminfo"), "MemTotal:", 1024),
+        memory_available=memory_available(),
+        nofile_hard=-1 if descriptors == resource.RLIM_INFINITY else descriptors,
+    )
+
+
+def collect_facts(folder: Path, hardware: Hardware | None = None) -> dict[str, Any]:
     """Return this host's name, hardware, resource limits and software versions.
 
-    The free disk space is measured at ``folder``, which need not exist yet.
+    The free disk space is measured at ``folder``, which need not exist yet. Only Linux can omit ``hardware``,
+    so the launcher calls ``decentral.system.collect_local_facts`` instead.
     """
-    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
     return {
         "pid": os.getpid(),
         "name": platform.node(),
-        "cores": core_count(),
-        "cpu": cpu_model(),
+        **(hardware or _inspect_hardware())._asdict(),
         "kernel": platform.release(),
-        "memory_bytes": read_number(Path("/proc/meminfo"), "MemTotal:", 1024),
-        "memory_available": memory_available(),
         "disk_free": shutil.disk_usage(_nearest_existing_folder(str(folder))).free,
-        "nofile_hard": -1 if descriptors == resource.RLIM_INFINITY else descriptors,
         "executable": sys.executable,
         "versions": software_versions(),
         "unix_s": time.time(),
@@ -475,6 +494,8 @@ def use(request: dict[str, Any]) -> dict[str, Any]:
     """
     folder = request["folder"]
     if request["fill"]:
+        import fcntl  # Windows does not have this module
+
         os.makedirs(folder, mode=0o700, exist_ok=True)
         fcntl.flock(os.open(os.path.join(folder, ".lock"), os.O_CREAT | os.O_RDWR, 0o600), fcntl.LOCK_EX)
     for path in request["used"]:

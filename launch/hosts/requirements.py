@@ -15,6 +15,7 @@ from decentral.launch.hosts import probe
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.placement import Placement, place_job
 from decentral.launch.run_folder.checkpoints import NUM_KEPT
+from decentral.system import collect_local_facts
 from decentral.training.interfaces import FLOAT_BYTES
 
 MATCHING_PACKAGES = ("torch", "numpy")
@@ -96,7 +97,7 @@ def check_local_resources(
     """
     check_writable(out)
     needed = REPORT_BYTES + sum(estimate_disk_bytes(job, job.arm.nodes) for job in jobs)
-    local_facts = probe.collect_facts(out)
+    local_facts = collect_local_facts(out)
     if (free := local_facts["disk_free"]) < needed:
         raise PreflightError(
             f"{out} has {free >> 20} MiB free, but this run writes about {needed >> 20} MiB; free space, "

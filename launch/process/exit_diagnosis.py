@@ -17,9 +17,9 @@ from decentral.launch.hosts.probe import MemoryCgroup, memory_cgroups, read_numb
 from decentral.launch.process.failure import format_binary_size
 
 _HINTS = {
-    signal.SIGBUS: "a memory-mapped file was truncated, or its disk is full",
-    signal.SIGXCPU: "it reached the CPU time limit of ulimit -t",
-    signal.SIGABRT: "native code aborted; see the log of its host",
+    "SIGBUS": "a memory-mapped file was truncated, or its disk is full",
+    "SIGXCPU": "it reached the CPU time limit of ulimit -t",
+    "SIGABRT": "native code aborted; see the log of its host",
 }
 
 
@@ -52,7 +52,7 @@ class ExitDiagnosis:
         Args:
             status: the child's exit code, or the negated signal number.
         """
-        if status != -signal.SIGKILL:
+        if status >= 0 or status != -signal.SIGKILL:  # Windows has no SIGKILL, and no negative status
             return describe_exit(status)
         (groups_before, machine_before), (groups, machine_after) = (
             self._initial_counters,
@@ -86,7 +86,7 @@ def describe_exit(status: int) -> str:
     signum = -status
     known = signum in {int(s) for s in signal.Signals}
     name = signal.Signals(signum).name if known else f"signal {signum}"
-    hint = _HINTS.get(signal.Signals(signum)) if known else None
+    hint = _HINTS.get(name)
     return f"was killed by {name}{f' ({hint})' if hint else ''}"
 
 
@@ -119,7 +119,6 @@ BLOCKED_AFTER_S = 10.0
 
 _STATES = {b"S": "sleeping", b"D": "disk-sleep", b"T": "stopped", b"t": "tracing-stop"}
 """The states in which a process is not running, by their letter in /proc/PID/stat."""
-_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _BLOCKING = ("pipe_", "wait_for_partner", "fuse_", "request_wait_answer", "nfs", "rpc_", "locks_", "flock")
 """Name fragments of the kernel functions in which a healthy node does not sleep.
 
@@ -154,7 +153,7 @@ def read_process_status(pid: int) -> ProcessStatus | None:
             letter, *numbers = file.read().rpartition(b")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return None
-    state, cpu_s = _STATES.get(letter, ""), sum(map(int, numbers[10:12])) / _TICKS_PER_S
+    state, cpu_s = _STATES.get(letter, ""), sum(map(int, numbers[10:12])) / os.sysconf("SC_CLK_TCK")
     asleep_in = ""
     if state == "sleeping":
         # Hardened kernels hide this file. Then only stopped processes and disk waits are detected.

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import errno
-import resource
 import traceback
 
 from decentral.errors import DecentralError, RunFailed
 from decentral.launch.protocol import ErrorReport
+from decentral.system import read_memory_limits
 
 MAX_ERROR_CHARACTERS = 20_000
 """The maximum length of a reported error message, and also of its traceback."""
@@ -64,10 +64,8 @@ def format_binary_size(count: int) -> str:
 
 def _describe_ulimit() -> str:
     """Return a remark on this process's memory limit (ulimit), or an empty string if it has none."""
-    for limit, flag in ((resource.RLIMIT_AS, "-v"), (resource.RLIMIT_DATA, "-d")):
-        soft, _ = resource.getrlimit(limit)
-        if soft != resource.RLIM_INFINITY:
-            return f" (its address space is limited to {format_binary_size(soft)}, ulimit {flag})"
+    for flag, limit in read_memory_limits().items():
+        return f" (its address space is limited to {format_binary_size(limit)}, ulimit {flag})"
     return ""
 
 

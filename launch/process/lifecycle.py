@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import gc
 import math
 import mmap
@@ -14,13 +15,14 @@ import struct
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
 
 import numpy as np
 
 from decentral.errors import Interrupted
+from decentral.system import find_c_function
 
 _PR_SET_PDEATHSIG = 1
 _MFD_CLOEXEC = 1
@@ -33,8 +35,6 @@ SLICE_NS = 100_000_000
 With the default of about 3 ms, nodes that share a core evict each other's caches in the middle of a training
 step, which costs 12 to 17 % of the speed.
 """
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 @contextmanager
@@ -58,9 +58,22 @@ def release_free_memory() -> None:
     decentral configures ``malloc`` to keep freed memory, which speeds up training. An evaluation needs much
     more memory than a training step. Without this call, every node would keep that memory until the job ends.
     """
-    trim = getattr(_libc, "malloc_trim", None)
-    if trim is not None:
+    if trim := find_c_function("malloc_trim"):
         trim(0)
+
+
+def _call_linux(name: str, *arguments: object) -> int:
+    """Call a function of Linux's C library and return its result.
+
+    Raises:
+        OSError: the call failed, or this system does not have the function.
+    """
+    if (function := find_c_function(name)) is None:
+        raise OSError(errno.ENOSYS, f"{name} needs Linux")
+    result: int = function(*arguments)
+    if result < 0:
+        raise OSError(ctypes.get_errno(), name)
+    return result
 
 
 def die_with_parent(parent: int) -> None:
@@ -69,16 +82,14 @@ def die_with_parent(parent: int) -> None:
     Args:
         parent: the parent's process ID, read before the fork, because the parent may already have exited.
     """
-    if _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
+    _call_linux("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)
 
 
 def outlive_parent() -> None:
     """Undo ``die_with_parent``, so that this process keeps running when its parent exits."""
-    if _libc.prctl(_PR_SET_PDEATHSIG, 0, 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
+    _call_linux("prctl", _PR_SET_PDEATHSIG, 0, 0, 0, 0)
 
 
 def create_memory_file() -> int:
@@ -90,10 +101,7 @@ def create_memory_file() -> int:
     Raises:
         OSError: the file cannot be created.
     """
-    file: int = _libc.memfd_create(b"models", _MFD_CLOEXEC)
-    if file < 0:
-        raise OSError(ctypes.get_errno(), "memfd_create")
-    return file
+    return _call_linux("memfd_create", b"models", _MFD_CLOEXEC)
 
 
 def prefer_long_slices() -> None:
@@ -102,7 +110,8 @@ def prefer_long_slices() -> None:
         # The call also sets the nice value, and lowering that value would need privileges.
         nice = os.getpriority(os.PRIO_PROCESS, 0)
         attributes = _SCHED_ATTR.pack(_SCHED_ATTR.size, _SCHED_BATCH, 0, nice, 0, SLICE_NS, 0, 0)
-        _libc.syscall(syscall_number, 0, attributes, 0)
+        with suppress(OSError):
+            _call_linux("syscall", syscall_number, 0, attributes, 0)
 
 
 def raise_on_sigterm() -> None:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import os
 import signal
+import socket
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
+from decentral.system import HANGUP_SIGNAL, INTERRUPT_SIGNALS
+
 
 class Interruption:
-    """Records interrupt signals (SIGINT, SIGTERM and SIGHUP), so that they do not raise exceptions.
+    """Records interrupt signals (SIGINT, SIGTERM, SIGHUP, Ctrl-Break), so that they do not raise exceptions.
 
     Each signal increases ``count`` and makes ``fileno()`` readable. The first signal asks for a graceful
     shutdown, and the second for an immediate one. SIGHUP never counts as a second signal, because closing a
@@ -20,12 +23,15 @@ class Interruption:
     def __init__(self) -> None:
         self.count = 0
         self._hung_up = False
-        self._read, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._reader, self._writer = socket.socketpair()  # Windows cannot wait for a pipe
+        for end in (self._reader, self._writer):
+            end.setblocking(False)
+            weakref.finalize(self, end.close)
         self._callback: Callable[[], None] | None = None
 
     def fileno(self) -> int:
         """Return a file descriptor that becomes readable when a signal arrives."""
-        return self._read
+        return self._reader.fileno()
 
     @contextmanager
     def on_signal(self, callback: Callable[[], None]) -> Iterator[None]:
@@ -46,7 +52,7 @@ class Interruption:
         """Clear the pending notifications, so that ``fileno()`` is not readable until the next signal
         arrives.
         """
-        os.read(self._read, 64)
+        self._reader.recv(64)
 
     def request(self) -> None:
         """Ask for a shutdown, as if the user had pressed Ctrl-C."""
@@ -55,27 +61,27 @@ class Interruption:
     @contextmanager
     def installed(self) -> Iterator[Interruption]:
         """Install the signal handlers for the duration of the block. Use this only in the main thread."""
-        signums = [signal.SIGINT, signal.SIGTERM]
+        signums = list(INTERRUPT_SIGNALS)
         # Nohup ignores SIGHUP, and it should stay ignored.
-        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-            signums.append(signal.SIGHUP)
+        if HANGUP_SIGNAL and signal.getsignal(HANGUP_SIGNAL) is not signal.SIG_IGN:
+            signums.append(HANGUP_SIGNAL)
         previous_handlers = {signum: signal.signal(signum, self._handle) for signum in signums}
         try:
             yield self
         finally:
-            if self._hung_up:  # a second SIGHUP must not cut off the remaining output
-                previous_handlers[signal.SIGHUP] = signal.SIG_IGN
+            if HANGUP_SIGNAL and self._hung_up:  # a second SIGHUP must not cut off the remaining output
+                previous_handlers[HANGUP_SIGNAL] = signal.SIG_IGN
             for signum, handler in previous_handlers.items():
                 signal.signal(signum, handler)
-            os.close(self._read)
-            os.close(self._write)
+            self._reader.close()
+            self._writer.close()
 
     def _handle(self, signum: int, frame: FrameType | None) -> None:
-        if signum == signal.SIGHUP:
+        if signum == HANGUP_SIGNAL:
             self._hung_up = True
             if self.count:
                 return
         self.count += 1
-        os.write(self._write, b"!")
+        self._writer.send(b"!")
         if self._callback is not None:
             self._callback()

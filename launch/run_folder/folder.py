@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import hashlib
 import json
 import os
@@ -21,6 +20,7 @@ from typing import Any
 
 from decentral.errors import PreflightError
 from decentral.files.atomic_write import make_synced_folder, make_write_error, sync_path, write_atomically
+from decentral.system import lock_file
 
 CHECKPOINTS = "checkpoints"
 TUNING = "tuning"
@@ -193,14 +193,13 @@ class FolderLock(AbstractContextManager["FolderLock"]):
 
     def __init__(self, folder: Path, *, exclusive: bool, timeout_s: float | None = None) -> None:
         try:
-            self._fd = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            self._fd = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o644)
         except OSError as error:
             raise make_write_error(folder, error) from error
-        kind = fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH
         deadline_s = time.monotonic() + (LOCK_TIMEOUT_S if timeout_s is None else timeout_s)
         while True:
             try:
-                fcntl.flock(self._fd, kind | fcntl.LOCK_NB)
+                lock_file(self._fd, exclusive=exclusive, wait=False)
             except BlockingIOError:
                 if time.monotonic() < deadline_s:
                     time.sleep(_RETRY_INTERVAL_S)  # the kernel has no lock with a timeout
@@ -245,8 +244,8 @@ class PrivateFolder:
         # Lock the folder under a hidden name first, so that no other process mistakes it for abandoned.
         hidden = Path(tempfile.mkdtemp(prefix=f".{prefix}{host}-", dir=parent))
         # The lock belongs to the open file, not to the process, so forked workers keep it.
-        self._lock = os.open(hidden / _PRIVATE_LOCK_FILE, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
-        fcntl.flock(self._lock, fcntl.LOCK_EX)
+        self._lock = os.open(hidden / _PRIVATE_LOCK_FILE, os.O_CREAT | os.O_RDWR, 0o600)
+        lock_file(self._lock)
         self.path = hidden.rename(hidden.with_name(hidden.name[1:]))
 
     def remove(self) -> None:
@@ -266,9 +265,9 @@ def _remove_abandoned(folder: Path) -> None:
     The folder is kept if a running process still holds its lock, or if it belongs to another user.
     """
     try:
-        lock = os.open(folder / _PRIVATE_LOCK_FILE, os.O_RDWR | os.O_CLOEXEC)
+        lock = os.open(folder / _PRIVATE_LOCK_FILE, os.O_RDWR)
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(lock, wait=False)
         finally:
             os.close(lock)
     except FileNotFoundError:

@@ -22,6 +22,7 @@ from decentral.launch.hosts.probe import software_versions
 from decentral.launch.run_folder.checkpoints import Checkpoint
 from decentral.launch.run_folder.folder import JobFolder, RunFolder
 from decentral.launch.run_folder.lost_nodes import LostNode
+from decentral.system import read_start_ticks
 
 
 @dataclass(frozen=True)
@@ -31,12 +32,12 @@ class Launcher:
     host: str
     pid: int
     started: int
-    """The start time in clock ticks since boot. It distinguishes the process from later ones with its pid."""
+    """The start time from ``read_start_ticks``. It distinguishes the process from later ones with its pid."""
 
     @classmethod
     def current(cls) -> Launcher:
         """Return the identity of the current process."""
-        return cls(platform.node(), os.getpid(), _get_start_ticks(psutil.Process()))
+        return cls(platform.node(), os.getpid(), read_start_ticks(psutil.Process()))
 
     @property
     def is_local(self) -> bool:
@@ -47,15 +48,10 @@ class Launcher:
         """Return the launcher's process, or None if it has exited or is on another machine."""
         try:
             process = psutil.Process(self.pid)
-            is_same = self.is_local and _get_start_ticks(process) == self.started
+            is_same = self.is_local and read_start_ticks(process) == self.started
             return process if is_same and process.status() != psutil.STATUS_ZOMBIE else None
         except psutil.NoSuchProcess:
             return None
-
-
-def _get_start_ticks(process: psutil.Process) -> int:
-    """Return a process's start time in clock ticks since boot, which is independent of the system clock."""
-    return round((process.create_time() - psutil.boot_time()) * os.sysconf("SC_CLK_TCK"))
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,6 @@ launch/trainers/client.py instead, and the training process then uses ``LocalLea
 
 from __future__ import annotations
 
-import ctypes
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -33,6 +32,7 @@ from decentral.launch.trainers.task_checks import (
     check_resumable,
 )
 from decentral.launch.trainers.task_evaluation import TaskEvaluation
+from decentral.system import find_c_function
 from decentral.training.interfaces import (
     Batchable,
     Compilable,
@@ -324,7 +324,7 @@ def _keep_freed_memory() -> None:
     Every training step allocates the same memory again. Requesting that memory from the kernel each time
     would take a tenth of the time of a step, and a quarter of the time of an evaluation.
     """
-    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):  # Only glibc has mallopt.
+    if mallopt := find_c_function("mallopt"):  # Only glibc has mallopt.
         for option, value in _MALLOC_OPTIONS.items():
             mallopt(option, value)
 
