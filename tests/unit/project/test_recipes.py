@@ -45,6 +45,7 @@ FIGURES = {
     },
     "mosaic/fig3": ["consensus_rounds"],
     **{f"mosaic/fig{number}": ["score_rounds"] for number in (4, 8, 9, 11)},
+    "mosaic/fig8_non_iid": ["score_rounds"],
     **{f"mosaic/fig{number}": ["consensus_rounds", "spread_rounds"] for number in (5, 10, 12, 13)},
     **{f"mosaic/{name}": ["score_rounds"] for name in ("fig4_movielens", "fig8_digits")},
     **{
