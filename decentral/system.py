@@ -9,17 +9,20 @@ Nearly every command imports this module, so slow imports are inside the functio
 
 from __future__ import annotations
 
+import io
 import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, TextIO, TypeAlias, TypeVar
 
 if TYPE_CHECKING:
     import ctypes
+    import subprocess
 
     import psutil
 
@@ -31,6 +34,12 @@ CAN_FORK = sys.platform == "linux"
 
 CAN_RUN_AGENT = sys.platform == "linux"
 """Whether this machine can run an agent, and thus a process per node."""
+
+DEFINES_REFERENCE_ROUNDING = sys.platform == "linux"
+"""Whether torch's AVX2 kernels here round random numbers in the way that other platforms imitate."""
+
+HAS_STABLE_HOST_NAME = sys.platform != "darwin"
+"""Whether the machine keeps its name while it runs. A Mac takes its name from the network that it joins."""
 
 # -- the C library
 
@@ -152,6 +161,121 @@ def read_memory_limits() -> dict[str, int]:
         return {}
 
 
+# -- files
+
+HAS_POSIX_PERMISSIONS = sys.platform != "win32"
+"""Whether ``os.stat`` says who owns a file and who can change it. Windows has access control lists."""
+
+CAN_MOVE_OPEN_FILES = sys.platform != "win32"
+"""Whether a file, or a folder that contains it, can be renamed or deleted while the file is open."""
+
+_Result = TypeVar("_Result")
+
+
+def retry_while_in_use(action: Callable[[], _Result], timeout_s: float = 5.0) -> _Result:
+    """Call ``action``, which reads, renames or deletes files, and return its result.
+
+    Windows refuses to replace, rename or delete a file while another process has it open, and to open a file
+    while it is being replaced. ``decentral status``, virus scanners and the search indexer all open files
+    for a moment. On Windows, ``action`` is therefore repeated for up to ``timeout_s`` seconds.
+    """
+    if sys.platform == "win32":
+        deadline_s, pause_s = time.monotonic() + timeout_s, 0.001
+        while time.monotonic() < deadline_s:
+            try:
+                return action()
+            except OSError as error:
+                # A deleted file stays in its folder until it is closed, which gives ERROR_DIR_NOT_EMPTY.
+                if not isinstance(error, PermissionError) and error.winerror != 145:
+                    raise
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, 0.05)
+    return action()
+
+
+def open_for_sync(path: Path) -> int | None:
+    """Open a file or folder for ``os.fsync``. Return its descriptor, or None if it cannot be synced.
+
+    Windows syncs only files that are open for writing. Its folders need no sync, because NTFS keeps a journal
+    of their changes.
+    """
+    if sys.platform == "win32":
+        if path.is_dir() or (path.exists() and not os.access(path, os.W_OK)):
+            return None
+        return retry_while_in_use(lambda: os.open(path, os.O_RDWR))
+    else:
+        return os.open(path, os.O_RDONLY)
+
+
+def open_directly(path: str, flags: int) -> int:
+    """Open ``path`` like ``os.open``. Except on Windows, refuse a symbolic link and never block on a pipe."""
+    if sys.platform == "win32":
+        return os.open(path, flags)
+    else:
+        return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
+
+
+def link_path(original: Path, place: Path) -> None:
+    """Make the file or folder with the absolute path ``original`` visible at ``place``.
+
+    On Windows, symbolic links need a privilege. A folder therefore gets a junction, and a file gets a hard
+    link. Where those are impossible, such as for a network drive, ``original`` is copied.
+    """
+    if sys.platform == "win32":
+        import _winapi
+        import shutil
+
+        original = original.resolve()
+        try:
+            if not original.is_dir():
+                os.link(original, place)
+            elif original.drive.startswith("\\\\"):  # a junction to a network drive would not resolve
+                shutil.copytree(original, place)
+            else:
+                _winapi.CreateJunction(str(original), str(place))
+        except OSError:
+            if original.is_dir():
+                shutil.copytree(original, place, dirs_exist_ok=True)
+            else:
+                shutil.copyfile(original, place)
+    else:
+        place.symlink_to(original)
+
+
+def read_change_time_ns(path: str) -> int:
+    """Return the time at which the file ``path`` was last written or replaced, in nanoseconds since 1970."""
+    status = os.stat(path)
+    if sys.platform == "win32":  # st_ctime is the time of creation
+        return max(status.st_ctime_ns, status.st_mtime_ns)
+    else:
+        return status.st_ctime_ns
+
+
+@cache
+def max_path_length() -> int | None:
+    """Return the most characters that a path can have on Windows without long paths, and otherwise None."""
+    if sys.platform == "win32":
+        import ctypes
+
+        if (are_enabled := getattr(ctypes.WinDLL("ntdll"), "RtlAreLongPathsEnabled", None)) is None:
+            return 259
+        are_enabled.restype = ctypes.c_ubyte
+        return None if are_enabled() else 259
+    else:
+        return None
+
+
+def find_permission_problem(path: str, *, own_group: bool = False) -> str | None:
+    """Return the reason why another user could modify ``path``, or None if none could.
+
+    With ``own_group``, a group-writable folder counts as safe if this user owns it. On Windows, the result is
+    always None, because access control lists are not inspected.
+    """
+    from decentral.launch.hosts import probe
+
+    return probe.find_permission_problem(path, own_group=own_group) if HAS_POSIX_PERMISSIONS else None
+
+
 # -- file locks
 
 
@@ -207,6 +331,65 @@ if sys.platform == "win32":
         return False
 
 
+# -- processes in the background
+
+CAN_SEND_INTERRUPT = sys.platform != "win32"
+"""Whether one process can send Ctrl-C to another. On Windows, both would have to share a console."""
+
+if sys.platform == "win32":
+    OUTSIDE_TERMINAL: Mapping[str, Any] = {"creationflags": 0x0800_0000}  # CREATE_NO_WINDOW
+else:
+    OUTSIDE_TERMINAL: Mapping[str, Any] = {"start_new_session": True}
+    """Arguments for ``Popen`` that keep Ctrl-C from reaching the child. Redirect the child's output too."""
+
+
+def start_in_background(
+    command: Sequence[str], env: Mapping[str, str]
+) -> tuple[subprocess.Popen[bytes], bool]:
+    """Start ``command`` without a terminal, so that it keeps running when this process's terminal closes.
+
+    The new process inherits no open files. Its standard input is a pipe, and its standard output and standard
+    error share another pipe. Both pipes are unbuffered.
+
+    Returns:
+        The process, and whether it is independent of the terminal. On Windows, a terminal or an editor may
+        keep its processes in a job object, and end them all when it closes.
+    """
+    import subprocess
+
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    if sys.platform == "win32":
+        # This flag gives the process an invisible console. With DETACHED_PROCESS it would have none, and each
+        # of its children would open a window.
+        hidden = subprocess.CREATE_NO_WINDOW
+        try:
+            flags = hidden | subprocess.CREATE_BREAKAWAY_FROM_JOB
+            return subprocess.Popen(command, bufsize=0, env=env, creationflags=flags, **pipes), True
+        except PermissionError:
+            return subprocess.Popen(command, bufsize=0, env=env, creationflags=hidden, **pipes), False
+    else:
+        return subprocess.Popen(command, bufsize=0, env=env, start_new_session=True, **pipes), True
+
+
+def logout_kills_processes(cgroup_file: Path = Path("/proc/self/cgroup")) -> bool:
+    """Return whether systemd will kill this process when the user logs out (``KillUserProcesses``)."""
+    if sys.platform == "linux":
+        import re
+        import subprocess
+
+        manager = ["org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager"]
+        try:
+            if not re.search(rb"/session-\w+\.scope$", cgroup_file.read_bytes(), re.MULTILINE):
+                return False  # only the processes of a login session are killed
+            command = ["busctl", "get-property", *manager, "KillUserProcesses"]
+            answer = subprocess.run(command, capture_output=True, timeout=5.0, check=False).stdout
+        except (OSError, subprocess.TimeoutExpired):
+            return False
+        return answer.split() == [b"b", b"true"]
+    else:
+        return False
+
+
 # -- processes and signals
 
 if sys.platform == "win32":
@@ -229,5 +412,127 @@ def read_start_ticks(process: psutil.Process) -> int:
         import psutil
 
         return round((process.create_time() - psutil.boot_time()) * os.sysconf("SC_CLK_TCK"))
+    elif sys.platform == "darwin":
+        # Since psutil 7.1, create_time shifts when the clock is set. psutil's own identity does not.
+        _, started_s = getattr(process, "_ident", (None, None))
+        return round((started_s or process.create_time()) * 1000)
     else:
         return round(process.create_time() * 1000)
+
+
+def read_own_start_time() -> float:
+    """Return the time at which this process started, in the seconds of ``time.time``."""
+    import psutil
+
+    if sys.platform == "linux":  # psutil alone is up to a second off, because it rounds the boot time
+        after_boot_s = psutil.Process().create_time() - psutil.boot_time()
+        return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + after_boot_s
+    else:
+        return psutil.Process().create_time()
+
+
+def read_work_clock_ns() -> int:
+    """Read a clock for timing a short computation in this thread.
+
+    It is the thread's CPU time, except on Windows. There, CPU time advances in steps of 15.6 ms, which is
+    longer than many training rounds, so the wall clock is used.
+    """
+    if sys.platform == "win32":
+        return time.perf_counter_ns()
+    else:
+        return time.thread_time_ns()
+
+
+def wait_for_pipe(fd: int, timeout_s: float) -> bool:
+    """Wait up to ``timeout_s`` until the pipe ``fd`` has data or is closed, and return whether that happened.
+
+    On Windows, ``select`` accepts only sockets. A thread that blocks in a read is no alternative: while it
+    reads standard input, loading a library such as numpy can hang.
+    """
+    if sys.platform == "win32":
+        import _winapi
+        import msvcrt
+
+        deadline_s = time.monotonic() + timeout_s
+        try:
+            while not _winapi.PeekNamedPipe(msvcrt.get_osfhandle(fd), 0)[0]:
+                if time.monotonic() >= deadline_s:
+                    return False
+                time.sleep(0.05)
+        except BrokenPipeError:
+            pass
+        return True
+    else:
+        import select
+
+        return bool(select.select([fd], [], [], timeout_s)[0])
+
+
+# -- the terminal and the shell
+
+Shell: TypeAlias = Literal["posix", "cmd", "powershell", "pwsh"]
+"""A kind of shell. ``powershell`` is the version 5 that Windows includes, and ``pwsh`` is a later one."""
+
+
+def prepare_output() -> None:
+    """Make standard output and standard error accept any text, such as the name of an arm in Greek letters.
+
+    Characters that the encoding lacks are written as escapes. On Windows, files and pipes get UTF-8 instead
+    of the local code page, unless ``PYTHONIOENCODING`` is set.
+    """
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            if sys.platform == "win32" and not os.environ.get("PYTHONIOENCODING"):
+                stream.reconfigure(encoding="utf-8", errors=stream.errors)
+            if stream.errors == "strict" or not stream.encoding.lower().startswith("utf"):
+                stream.reconfigure(errors="backslashreplace")
+
+
+def enable_redrawing(stream: TextIO) -> bool:
+    """Return whether ``stream`` is a terminal that understands the escape codes that move the cursor.
+
+    A Windows console understands them only on request, so this function also makes that request.
+    """
+    # Windows does not set TERM.
+    terminal = os.environ.get("TERM", "console" if sys.platform == "win32" else "")
+    if not stream.isatty() or terminal in ("dumb", "unknown", ""):
+        return False
+    if sys.platform == "win32":
+        import ctypes
+        import msvcrt
+
+        try:
+            handle = ctypes.c_void_p(msvcrt.get_osfhandle(stream.fileno()))
+        except OSError:  # some editors, such as IDLE, only imitate a terminal
+            return False
+        kernel32, mode, process_escape_codes = _load_kernel32(), ctypes.c_ulong(), 0x1 | 0x4
+        return bool(
+            kernel32.GetConsoleMode(handle, ctypes.byref(mode))
+            and kernel32.SetConsoleMode(handle, mode.value | process_escape_codes)
+        )
+    else:
+        return True
+
+
+@cache
+def find_shell() -> Shell:
+    """Return the kind of shell into which the user would paste a command.
+
+    On Windows, this is the closest shell among the parents of this process, or else PowerShell.
+    """
+    if sys.platform == "win32":
+        import psutil
+
+        shells: dict[str, Shell] = {
+            "cmd.exe": "cmd",
+            "powershell.exe": "powershell",
+            "pwsh.exe": "pwsh",
+            "bash.exe": "posix",
+        }
+        with suppress(psutil.Error):
+            for parent in psutil.Process().parents():
+                if shell := shells.get(parent.name().lower()):
+                    return shell
+        return "powershell"
+    else:
+        return "posix"

@@ -12,7 +12,6 @@ import json
 import math
 import os
 import secrets
-import select
 import subprocess
 import sys
 import time
@@ -30,11 +29,13 @@ from decentral.installed import docs_page_path
 from decentral.launch.experiment.registry import custom_module_name, import_custom_class
 from decentral.launch.hosts.imports import add_folders, extend_path, has_module
 from decentral.launch.hosts.user_modules import locate_module
+from decentral.launch.process.exit_diagnosis import describe_exit
 from decentral.launch.progress.display import Progress, View
 from decentral.results.compare import COSTS, STATISTICS, summarize_jobs
 from decentral.results.metrics import aggregate_evaluations
 from decentral.results.read import read_run
 from decentral.results.tables import flatten_settings, format_setting
+from decentral.system import OUTSIDE_TERMINAL, prepare_output, wait_for_pipe
 
 Scores: TypeAlias = Mapping[str, float]
 
@@ -233,7 +234,7 @@ class TrackingView(View):
         command += [str(folder)] if (folder := _tracker_folders.get(name)) else []
         with (run / LOG_FILE).open("ab") as log:
             self._process: subprocess.Popen[bytes] | None = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True
+                command, stdin=subprocess.PIPE, stdout=log, stderr=log, **OUTSIDE_TERMINAL
             )
 
     def draw(self, progress: Progress) -> None:
@@ -245,23 +246,21 @@ class TrackingView(View):
         if self._process is not None:
             with suppress(subprocess.TimeoutExpired, BrokenPipeError):
                 self._process.communicate(b"over", _FINISH_TIMEOUT_S)
-            if self._process.poll() is None:
+            if timed_out := self._process.poll() is None:
                 self._process.kill()
                 self._process.wait()
-            self._handle_exit(progress)
+            self._handle_exit(progress, timed_out=timed_out)
 
-    def _handle_exit(self, progress: Progress) -> None:
+    def _handle_exit(self, progress: Progress, *, timed_out: bool = False) -> None:
         """Clean up after the tracker process has exited, and show a note if it failed."""
         assert self._process is not None
         assert self._process.stdin is not None
         code, self._process = self._process.returncode, self._process.stdin.close()
         if code:
             lines = (self._run / LOG_FILE).read_text(encoding="utf-8", errors="replace").split("\n")
-            reason = (
-                f"it has not finished {_FINISH_TIMEOUT_S:g} s after the run"
-                if code < 0
-                else "".join(lines[-2:])
-            )
+            reason = f"it {describe_exit(code)}" if code < 0 else "".join(lines[-2:])
+            if timed_out:
+                reason = f"it has not finished {_FINISH_TIMEOUT_S:g} s after the run"
             progress.note(
                 f"--track {self._name} failed: {reason}; the run continues without it. Afterwards, "
                 f"decentral resume {self._run.name} --track {self._name} sends the remaining results"
@@ -283,7 +282,7 @@ def follow_run(run: Path, tracker: type[Tracker], name: str) -> None:
     trackers: dict[str, Tracker] = {}
     pause_s, finished = 0.0, False
     while not finished:
-        finished = bool(select.select([sys.stdin], [], [], pause_s)[0])
+        finished = wait_for_pipe(sys.stdin.fileno(), pause_s)
         if finished and not os.read(sys.stdin.fileno(), 1):
             os._exit(0)  # the launcher was killed; the rest is sent when the run is resumed
         start_s = time.process_time()
@@ -350,6 +349,7 @@ def _finite_values(row: Mapping[Any, Any], names: tuple[str, ...]) -> dict[str, 
 def main() -> None:
     """Run the tracker process. If it fails, the last line of its output gives the reason."""
     run, name, *folders = sys.argv[1:]
+    prepare_output()
     add_folders(folders)
     try:
         follow_run(Path(run), find_tracker(name), name)

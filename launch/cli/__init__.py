@@ -19,6 +19,7 @@ from decentral.launch.cli import (
     run_commands,
     tool_commands,
 )
+from decentral.system import prepare_output
 
 app = typer.Typer(
     help="Emulate decentralized learning, with one process per node.",
@@ -70,6 +71,7 @@ def _root(
 
 def main() -> None:
     """Run the command line. This function is the entry point of the ``decentral`` script."""
+    prepare_output()
     try:
         app()
     finally:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -10,6 +9,7 @@ import typer
 
 from decentral.errors import ConfigError, format_problem
 from decentral.launch.cli.output import handle_errors, program_command
+from decentral.shell import format_command
 
 
 @handle_errors()
@@ -143,4 +143,4 @@ def convert(
         str(out),
         *(["--hosts", str(out.with_suffix(".hosts"))] if converted.hosts else []),
     ]
-    typer.echo(f"wrote {out}; run it with: {shlex.join([*program_command(), *run_arguments])}")
+    typer.echo(f"wrote {out}; run it with: {format_command([*program_command(), *run_arguments])}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import shlex
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 import typer
 
 from decentral.errors import ConfigError, DecentralError, Interrupted, PreflightError
+from decentral.shell import format_command
 
 if TYPE_CHECKING:
     from decentral.results.headline import TerminalSummary
@@ -54,6 +54,9 @@ class _ErrorIgnoringFile(io.FileIO):
 def _wrap_ignoring_errors(stream: TextIO) -> TextIO:
     """Return a stream that writes to the same file as ``stream`` but ignores write errors."""
     try:
+        # A Windows console is not a file. Bytes written to its descriptor would be read in another encoding.
+        if stream.isatty() and not isinstance(getattr(stream.buffer, "raw", stream.buffer), io.FileIO):
+            return stream
         raw = _ErrorIgnoringFile(stream.fileno(), "w", closefd=False)
     except (AttributeError, OSError):  # the stream is closed, or is not a real file (in tests)
         return stream
@@ -121,7 +124,7 @@ def show_summary(folder: Path, summary: TerminalSummary) -> None:
     if report_path.exists():
         typer.echo(f"report: {report_path}")
     else:
-        command = shlex.join([*program_command(), "report", str(folder.absolute())])
+        command = format_command([*program_command(), "report", str(folder.absolute())])
         typer.echo(f"no report was written; to write it, run: {command}")
 
 
@@ -130,7 +133,9 @@ def program_command() -> list[str]:
     program = Path(sys.argv[0]).absolute()
     if program.name == "__main__.py":
         return [sys.executable, "-m", "decentral"]
-    return [program.name if shutil.which(program.name) == str(program) else str(program)]
+    found = shutil.which(program.name)  # on Windows, this adds .exe
+    is_on_path = found is not None and Path(found) in (program, Path(f"{program}.exe"))
+    return [program.name if is_on_path else str(program)]
 
 
 def format_resume_command(run: Path, options: Sequence[str]) -> str | None:
@@ -148,11 +153,11 @@ def format_resume_command(run: Path, options: Sequence[str]) -> str | None:
         unfinished = [job for job in status.manifest["jobs"] if job["state"] != "done"]
     if not unfinished:
         return None
-    command = shlex.join([*program_command(), "resume", str(run), *options])
+    words = [*program_command(), "resume", str(run), *options]
     for job in unfinished:
         checkpoint, _ = find_latest_checkpoint(JobFolder(status.folder / job["folder"]))
         if checkpoint is not None:
             resume_point = f"resumes from its checkpoint at round {checkpoint.rounds}"
-            return f"{command}  # {job['arm']} seed {job['seed']} {resume_point}"
+            return format_command(words, f"{job['arm']} seed {job['seed']} {resume_point}")
     first_job = f"{unfinished[0]['arm']} seed {unfinished[0]['seed']}"
-    return f"{command}  # there is no checkpoint: {first_job} restarts from round 0"
+    return format_command(words, f"there is no checkpoint: {first_job} restarts from round 0")

@@ -27,7 +27,10 @@ def wait_readable(sources: Sequence[Any], timeout_s: float) -> list[Any]:
 
     Each source must have a ``fileno`` method. The result is empty after a timeout.
     """
-    return wait(sources, timeout_s)
+    try:
+        return wait(sources, timeout_s)
+    except InterruptedError:  # On Windows, Ctrl-C ends the wait. Its handler has already run.
+        return wait(sources, 0)
 
 
 MAX_JOBS_PER_CORE = 2

@@ -25,7 +25,7 @@ from weakref import WeakKeyDictionary
 
 from decentral.errors import ConfigError
 from decentral.installed import is_installed
-from decentral.launch.hosts.probe import find_permission_problem
+from decentral.system import find_permission_problem, read_own_start_time
 
 _NEVER_REPLACED = ("__main__", "decentral")
 
@@ -460,11 +460,7 @@ def _find_edited(loaded: dict[str, dict[str, ModuleType]]) -> set[str]:
     global _checked_at  # noqa: PLW0603
     now, found = time.time(), set()
     if _checked_at is None:
-        import psutil  # agents do not need it
-
-        # The start of this process. psutil alone is up to a second off, because it rounds the boot time.
-        started_s = psutil.Process().create_time() - psutil.boot_time()
-        _checked_at = now - time.clock_gettime(time.CLOCK_BOOTTIME) + started_s
+        _checked_at = read_own_start_time()
     for package, modules in loaded.items():
         for module in modules.values():
             if file := module_variables(module).get("__file__"):

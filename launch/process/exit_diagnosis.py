@@ -21,6 +21,17 @@ _HINTS = {
     "SIGXCPU": "it reached the CPU time limit of ulimit -t",
     "SIGABRT": "native code aborted; see the log of its host",
 }
+_SIGKILL = 9  # Windows does not define signal.SIGKILL
+_WINDOWS_ENDINGS = {
+    0xC000_0005: "crashed (native code accessed invalid memory)",
+    0xC000_0017: "ran out of memory",
+    0xC000_001D: "crashed (native code used an instruction that this processor lacks)",
+    0xC000_00FD: "crashed (its stack overflowed)",
+    0xC000_012D: "ran out of memory (the paging file is full)",
+    0xC000_013A: "was ended by Ctrl-C, or its console was closed",
+    0xC000_0409: "crashed (native code aborted)",
+}
+"""Windows reports a crash as an exit code. Exit codes on other systems are below 256."""
 
 
 class ExitDiagnosis:
@@ -52,7 +63,7 @@ class ExitDiagnosis:
         Args:
             status: the child's exit code, or the negated signal number.
         """
-        if status >= 0 or status != -signal.SIGKILL:  # Windows has no SIGKILL, and no negative status
+        if status != -_SIGKILL:
             return describe_exit(status)
         (groups_before, machine_before), (groups, machine_after) = (
             self._initial_counters,
@@ -81,6 +92,8 @@ class ExitDiagnosis:
 
 def describe_exit(status: int) -> str:
     """Return a phrase for an exit code or negated signal number, such as ``was killed by SIGTERM``."""
+    if status >= 0xC000_0000:
+        return f"{_WINDOWS_ENDINGS.get(status, 'crashed')}, with Windows status {status:#x}"
     if status >= 0:
         return f"exited early with code {status}"
     signum = -status

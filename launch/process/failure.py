@@ -50,6 +50,8 @@ def is_out_of_memory(error: BaseException) -> bool:
     """Return whether an exception means that a memory allocation failed."""
     if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == errno.ENOMEM):
         return True
+    if getattr(error, "winerror", None) == 1455:  # Windows: the paging file is too small
+        return True
     text = str(error).lower() if isinstance(error, RuntimeError) else ""
     return any(phrase in text for phrase in _OUT_OF_MEMORY_PHRASES)
 

@@ -8,7 +8,6 @@ the launcher forks. Views are drawn at most a few times per second, so that even
 from __future__ import annotations
 
 import json
-import os
 import sys
 import time
 from bisect import bisect_right
@@ -29,6 +28,7 @@ from rich.text import Text
 
 from decentral.errors import PreflightError
 from decentral.launch.run_folder.folder import RunFolder
+from decentral.system import enable_redrawing
 from decentral.training.interfaces import Scores
 
 if TYPE_CHECKING:  # pandas takes a while to import
@@ -789,9 +789,14 @@ def make_display(stream: TextIO) -> Progress:
     ipython = sys.modules.get("IPython")
     if ipython is not None and hasattr(ipython.get_ipython(), "kernel"):
         console = Console(
-            file=sys.stdout, width=MIN_WIDTH_FOR_BARS + 10, height=40, no_color=True, force_jupyter=False
+            file=sys.stdout,
+            width=MIN_WIDTH_FOR_BARS + 10,
+            height=40,
+            no_color=True,
+            force_jupyter=False,
+            legacy_windows=False,
         )
         return Progress(NotebookTable(console, ipython.display.display))
-    if not stream.isatty() or os.environ.get("TERM", "dumb") in ("dumb", "unknown", ""):
+    if not enable_redrawing(stream):
         return Progress(PlainLines(stream))
-    return Progress(LiveTable(Console(file=stream)))
+    return Progress(LiveTable(Console(file=stream, legacy_windows=False)))

@@ -22,7 +22,7 @@ from decentral.launch.hosts.probe import software_versions
 from decentral.launch.run_folder.checkpoints import Checkpoint
 from decentral.launch.run_folder.folder import JobFolder, RunFolder
 from decentral.launch.run_folder.lost_nodes import LostNode
-from decentral.system import read_start_ticks
+from decentral.system import HAS_STABLE_HOST_NAME, read_start_ticks
 
 
 @dataclass(frozen=True)
@@ -42,15 +42,19 @@ class Launcher:
     @property
     def is_local(self) -> bool:
         """Whether the launcher was started on this machine, so that its process can be inspected."""
-        return self.host == platform.node()
+        return self.host == platform.node() or (not HAS_STABLE_HOST_NAME and self._find_process() is not None)
 
     def process(self) -> psutil.Process | None:
         """Return the launcher's process, or None if it has exited or is on another machine."""
+        return self._find_process() if self.is_local else None
+
+    def _find_process(self) -> psutil.Process | None:
+        """Return the running process on this machine that has the launcher's ID and start time, or None."""
         try:
             process = psutil.Process(self.pid)
-            is_same = self.is_local and read_start_ticks(process) == self.started
+            is_same = read_start_ticks(process) == self.started
             return process if is_same and process.status() != psutil.STATUS_ZOMBIE else None
-        except psutil.NoSuchProcess:
+        except (psutil.NoSuchProcess, psutil.AccessDenied):  # a system process may have the ID now
             return None
 
 

@@ -7,7 +7,6 @@ launch/trainers/client.py instead, and the training process then uses ``LocalLea
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -32,7 +31,7 @@ from decentral.launch.trainers.task_checks import (
     check_resumable,
 )
 from decentral.launch.trainers.task_evaluation import TaskEvaluation
-from decentral.system import find_c_function
+from decentral.system import find_c_function, read_work_clock_ns
 from decentral.training.interfaces import (
     Batchable,
     Compilable,
@@ -345,7 +344,7 @@ def _measure_step_ns(learning: LocalLearning) -> float:
     durations_ns = []
     for number in range(1 + _MEASURED_ROUNDS):
         learner.x[:] = learning.common
-        start_ns = time.thread_time_ns()
+        start_ns = read_work_clock_ns()
         learner.train(steps, training.seeds.rng("measure", number))
-        durations_ns.append(time.thread_time_ns() - start_ns)
+        durations_ns.append(read_work_clock_ns() - start_ns)
     return _step_ns_cache.setdefault(key, median(durations_ns[1:]) / steps)
