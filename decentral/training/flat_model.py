@@ -121,8 +121,7 @@ class FlatModel:
         import torch
 
         self.factory, self.shapes, self.device = module_factory, shapes, device
-        with RngScope():
-            self.module = module_factory().to(device)
+        self.module = build_module(module_factory).to(device)
         self.module.train()  # pretrained models come in evaluation mode
         tensors, layers = get_checked_tensors(self.module, shapes), dict(self.module.named_modules())
         self._x = torch.from_numpy(aligned_zeros(size_of(shapes))).to(device)
@@ -270,10 +269,17 @@ def _shares_memory(first: torch.Tensor, second: torch.Tensor) -> bool:
     return first.data_ptr() == second.data_ptr() and first.stride() == second.stride()
 
 
+def build_module(module_factory: ModuleBuilder, seed: int = 0) -> torch.nn.Module:
+    """Build a new module with the random ``seed``. Its initial values do not depend on the platform."""
+    from decentral.training.initialization import reference_rounding
+
+    with RngScope(seed), reference_rounding():
+        return module_factory()
+
+
 def draw_initial_model(module_factory: ModuleBuilder, shapes: Shapes, seed: int) -> FloatArray:
     """Build a new module with the random ``seed``, and return its initial values as one flat vector."""
-    with RngScope(seed):
-        return flatten(get_checked_tensors(module_factory(), shapes), shapes)
+    return flatten(get_checked_tensors(build_module(module_factory, seed), shapes), shapes)
 
 
 def flatten(tensors: Mapping[str, torch.Tensor | None], shapes: Shapes) -> FloatArray:

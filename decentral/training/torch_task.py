@@ -30,6 +30,7 @@ from decentral.training.engines.engine import EngineLearner, TrainingEngine
 from decentral.training.flat_model import (
     FlatModel,
     ModuleBuilder,
+    build_module,
     draw_initial_model,
     get_checked_tensors,
     module_mode,
@@ -219,8 +220,7 @@ class LoadedTorchTask(TaskOperations):
                 f'with buffers = "recompute", x does not contain the running statistics; {advice} and '
                 "recomputes them"
             )
-        with RngScope():
-            module = self._factory()
+        module = build_module(self._factory)
         tensors = get_checked_tensors(module, self._shapes)
         for (name, _), value in zip(
             self._shapes, tensor_views(torch.from_numpy(x), self._shapes), strict=True
@@ -354,8 +354,7 @@ class LoadedTorchTask(TaskOperations):
         from decentral.training.inspection.model_inspection import inspect_model
         from decentral.training.inspection.steps import Steps
 
-        with RngScope():
-            module = self._factory()
+        module = build_module(self._factory)
         return inspect_model(
             self._factory, module, Steps(self._splits, self._prepare, self._augment, self._loss)
         )

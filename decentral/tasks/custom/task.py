@@ -18,7 +18,7 @@ from decentral.tasks.custom.objective import Objective, choose_objective, evenly
 from decentral.tasks.custom.user_data import read_split, with_client_ids
 from decentral.tasks.custom.user_errors import explain_user_errors
 from decentral.training.batches import IGNORED_LABEL, DataSplit, Prepare
-from decentral.training.flat_model import ModuleBuilder, get_checked_tensors, named_tensors
+from decentral.training.flat_model import ModuleBuilder, build_module, get_checked_tensors, named_tensors
 from decentral.training.inspection.findings import Findings
 from decentral.training.inspection.model_inspection import inspect_model
 from decentral.training.inspection.python_state import Snapshot
@@ -141,8 +141,7 @@ def task(
         )
         errors = []
         for size in _TRIAL_BATCH_SIZES:
-            with RngScope():
-                module = factory()
+            module = build_module(factory)
             try:
                 return inspect_module(factory, module, size)
             except ConfigError as error:
