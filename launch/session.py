@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from pydantic import ValidationError
 
+from decentral.breakpoints import find_breakpoint, uses_other_debugger
 from decentral.compiler.code_cache import secure_cache
 from decentral.data.storage import code_folder, data_folder
 from decentral.errors import (
@@ -61,6 +62,7 @@ from decentral.launch.plan.plan import check_hosts
 from decentral.launch.plan.study import Study, build_study
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import LiveFile, Progress, View, format_duration
+from decentral.launch.progress.stop_requests import StopRequests
 from decentral.launch.progress.watch import RunStatus, read_status
 from decentral.launch.reuse import assign_identities, reuse_finished, warn_about_part
 from decentral.launch.run_folder.code_copies import CODE_FOLDER, UserCode
@@ -77,6 +79,7 @@ from decentral.launch.run_folder.input_files import (
     replace_job_paths,
     use_input_copies,
 )
+from decentral.launch.run_folder.launcher_files import top_level_folder
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest, Outcome, get_code_versions
 from decentral.system import collect_local_facts
 
@@ -127,6 +130,9 @@ class RunOptions:
         overrides: the command-line arguments that have changed the experiment, such as ``--set`` and its
             value, or None if they are unknown. They have been applied already, and are only recorded.
         repeats: the earlier run that this run repeats, or None.
+        detach: whether the launcher runs in the background, where no debugger can be used.
+        on_start: called with the run folder when all checks have passed, just before the jobs start. It is
+            called again after a tuning. If it returns False, the run is interrupted.
     """
 
     out: Path
@@ -142,6 +148,8 @@ class RunOptions:
     part: str | None = None
     overrides: Sequence[str] | None = ()
     repeats: Repetition | None = None
+    detach: bool = False
+    on_start: Callable[[Path], bool] = lambda run: True
 
 
 @dataclass(frozen=True)
@@ -440,6 +448,11 @@ def _open_session(
     Raises:
         PreflightError: this machine or a host does not meet a requirement.
     """
+    if options.detach and not uses_other_debugger() and (location := find_breakpoint()) is not None:
+        raise ConfigError(
+            f"your code has a breakpoint ({location}), but a detached run has no terminal; remove the "
+            "breakpoint or --detach, or set PYTHONBREAKPOINT=0 to ignore breakpoint()"
+        )
     # Handle signals until the very end, so that a repeated Ctrl-C cannot prevent the final manifest and the
     # report from being written.
     with Interruption().installed() as interruption:
@@ -511,7 +524,11 @@ def _run_and_report(jobs: Sequence[Job], manifest: Manifest, session: Session) -
     """Run ``jobs``, finalize the manifest, write the report and return the run folder."""
     folder, options = manifest.folder, session.options
     manifest.write()
+    run, interruption = top_level_folder(folder.path), session.interruption
+    if not interruption.count and not options.on_start(run):
+        interruption.request()
     session.display.add_view(LiveFile(folder))
+    session.display.add_view(StopRequests(run, interruption))
     if not any(job.arm.checkpoint.enabled or job.arm.run.clock == "wall" for job in jobs):
         session.display.add_view(CheckpointHint())
     if any(job.arm.evaluate.samples is None for job in jobs):

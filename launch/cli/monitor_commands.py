@@ -50,8 +50,8 @@ def logs(
             metavar="[RUN] [WHOSE]",
             show_default=False,
             help="RUN is a run folder or its name, as for decentral status. WHOSE selects the log: a node "
-            "number, a host name, server, observer or timekeeper. Without WHOSE, the output of the processes "
-            "on all hosts is shown.",
+            "number, a host name, server, observer, timekeeper or launcher. Without WHOSE, the output of the "
+            "processes on all hosts is shown, and the output of the launcher if the run is detached.",
         ),
     ] = None,
     *,
@@ -71,7 +71,7 @@ def logs(
     if len(words or []) > 2:
         message = (
             f"{' '.join(words or [])}: too many arguments; give at most one run and one node, host, "
-            "server, observer or timekeeper"
+            "server, observer, timekeeper or launcher"
         )
         raise typer.BadParameter(message)
     if (
@@ -83,7 +83,7 @@ def logs(
     run_status = find_run(None if run is None else Path(run), out)
     follower = LogFollower(source, count, typer.echo)
     follower.show(run_status)
-    if follow and run_status.is_alive:
+    if follow and (run_status.is_alive or run_status.is_finishing):
         _show_status(follower.follow(run_status), err=True)
 
 
@@ -113,6 +113,7 @@ def _show_status(run_status: RunStatus, *, err: bool = False) -> None:
 
     for line in status_lines(run_status):
         typer.echo(line, err=err)
-    if run_status.life == "ended" and (command := format_resume_command(run_status.run, [])) is not None:
+    options = [] if run_status.detached is None else ["--detach"]
+    if run_status.life == "ended" and (command := format_resume_command(run_status.run, options)) is not None:
         hosts_hint = "; add the same --hosts" * any(host.get("remote") for host in run_status.hosts)
         typer.echo(f"  resume   {command}{hosts_hint}", err=err)

@@ -135,6 +135,12 @@ def _declare_run_options(
         metavar="TRACKER",
         help="Show live curves in tensorboard, wandb, or my_file:MyTracker (docs/trackers.md).",
     ),
+    detach: Annotated[bool, OptionRule(excludes=("dry_run",), repeat_on_resume=True)] = typer.Option(
+        False,
+        "--detach",
+        help="Return once the run has started, and let it continue in the background, even after the "
+        "terminal is closed. Use decentral status, logs and stop to follow and end it.",
+    ),
     resume: Path | None = typer.Option(
         None,
         metavar="RUN",

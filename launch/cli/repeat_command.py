@@ -12,6 +12,7 @@ import typer
 
 from decentral.errors import DecentralError, NotComparable, ResultsDiffer
 from decentral.installed import RUNS
+from decentral.launch.cli.detach import detachable
 from decentral.launch.cli.options import (
     REPEATED_ON_RESUME,
     ExecutorName,
@@ -29,6 +30,7 @@ _LISTED_JOBS = 20
 
 
 @ignore_output_errors()
+@detachable
 @handle_errors()
 @with_run_options("out", "executor", *REPEATED_ON_RESUME)
 def repeat(

@@ -14,6 +14,7 @@ import typer
 
 from decentral.errors import ConfigError, DecentralError, Interrupted
 from decentral.installed import RUNS
+from decentral.launch.cli.detach import detachable
 from decentral.launch.cli.options import (
     REPEATED_ON_RESUME,
     RUN_OPTIONS,
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 
 
 @ignore_output_errors()
+@detachable
 @handle_errors()
 @with_run_options(*RUN_OPTIONS)
 def run(*, context: typer.Context, **options: Any) -> None:
@@ -68,6 +70,7 @@ def run(*, context: typer.Context, **options: Any) -> None:
 
 
 @ignore_output_errors()
+@detachable
 @handle_errors()
 @with_run_options("out", *REPEATED_ON_RESUME)
 def resume(

@@ -19,7 +19,15 @@ from decentral.errors import ConfigError, RunFailed, format_ranges
 from decentral.files.event_log import read_json, read_last_event
 from decentral.launch.progress.display import LIVE_FILE, LIVE_VERSION, format_duration, format_round_range
 from decentral.launch.run_folder.folder import TUNING, JobFolder, resolve_run_folder
+from decentral.launch.run_folder.launcher_files import (
+    LAUNCHER_LOG,
+    DetachedLauncher,
+    read_detached,
+    top_level_folder,
+    write_stop_request,
+)
 from decentral.launch.run_folder.manifest import Launcher
+from decentral.system import CAN_SEND_INTERRUPT
 from decentral.transport.channels import HEARTBEAT_TIMEOUT_S
 
 MAX_LIVE_AGE_S = 15.0
@@ -29,6 +37,8 @@ STALE_WARNING_S = 5.0
 STOP_TIMEOUT_S = 120.0
 """Seconds to wait for a run to stop. A clean stop takes a few seconds, and a large report takes longer."""
 FOLLOW_EVERY_S = 0.25
+_LAST_LINES = 8
+"""How many lines of a detached launcher's output the status shows if the launcher has failed."""
 
 LauncherState: TypeAlias = Literal["running", "stopped", "gone", "elsewhere", "ended"]
 
@@ -44,6 +54,8 @@ class RunStatus:
     * ``gone``: the launcher exited without recording an outcome.
     * ``elsewhere``: the launcher is on another machine, so its process cannot be inspected.
     * ``ended``: the manifest records how the run ended.
+
+    ``detached`` is None unless the run was last started or resumed with ``--detach``.
     """
 
     folder: Path
@@ -51,6 +63,7 @@ class RunStatus:
     live: dict[str, Any] | None
     launcher: Launcher | None
     life: LauncherState
+    detached: DetachedLauncher | None = None
 
     @property
     def run(self) -> Path:
@@ -59,7 +72,7 @@ class RunStatus:
         Hyperparameter tuning runs in a subfolder named ``tuning``. If this status describes that subfolder,
         the result is its parent.
         """
-        return self.folder.resolve().parent if self.folder.name == TUNING else self.folder
+        return top_level_folder(self.folder)
 
     @property
     def name(self) -> str:
@@ -91,6 +104,27 @@ class RunStatus:
         if self.life == "elsewhere":
             return self.live is not None and time.time() - self.live["written_s"] <= MAX_LIVE_AGE_S
         return self.life in ("running", "stopped")
+
+    @property
+    def is_finishing(self) -> bool:
+        """Whether a detached launcher on another machine has just ended its jobs, and has not exited yet."""
+        if self.life != "ended" or self.launcher is None or self.launcher.is_local:
+            return False
+        if self.detached is None or self.detached.exit_code is not None:
+            return False
+        return time.time() - _unix_s(self.manifest["ended_utc"]) < STOP_TIMEOUT_S
+
+    @property
+    def has_unrecorded_failure(self) -> bool:
+        """Whether a detached launcher has ended in a way that the manifest does not explain.
+
+        For example, the launcher has crashed, was killed, or could not write the report.
+        """
+        if self.detached is None or self.launcher is None or self.life not in ("gone", "ended"):
+            return False
+        if self.detached.exit_code is None:
+            return self.launcher.is_local
+        return self.detached.exit_code != self.manifest.get("exit_code")
 
     @property
     def current_job(self) -> dict[str, Any] | None:
@@ -144,7 +178,14 @@ def read_status(folder: Path) -> RunStatus:
     launcher = None if launcher_entry is None else Launcher(**launcher_entry)
     life = _get_launcher_state(manifest, launcher)
     live = read_json(folder / LIVE_FILE)
-    return RunStatus(folder, manifest, live if live.get("v") == LIVE_VERSION else None, launcher, life)
+    detached = None if launcher is None else read_detached(top_level_folder(folder), launcher)
+    if life == "elsewhere" and detached is not None and detached.exit_code is not None:
+        life = "gone"
+    if life == "gone" and read_json(path) != manifest:  # the launcher has ended since the manifest was read
+        return read_status(folder)
+    return RunStatus(
+        folder, manifest, live if live.get("v") == LIVE_VERSION else None, launcher, life, detached
+    )
 
 
 def _get_launcher_state(manifest: dict[str, Any], launcher: Launcher | None) -> LauncherState:
@@ -202,6 +243,8 @@ def status_as_json(status: RunStatus) -> dict[str, Any]:
         "lives": status.is_alive,
         **{key: manifest.get(key) for key in ("state", "cause", "exit_code", "started_utc", "ended_utc")},
         "launcher": status.launcher and asdict(status.launcher),
+        "detached": status.detached
+        and {"log": str(status.detached.log.resolve()), "exit_code": status.detached.exit_code},
         "jobs": status.jobs,
         "live": status.live if status.is_alive else None,
     }
@@ -238,6 +281,11 @@ def status_lines(status: RunStatus, now_s: float | None = None) -> Iterator[str]
     yield f"  folder   {status.folder}"
     if status.launcher is not None and status.is_alive:
         yield f"  launcher pid {status.launcher.pid} on host {status.launcher.host}"
+    if status.detached is not None:
+        yield f"  output   {status.detached.log}"
+        if status.has_unrecorded_failure:
+            with suppress(OSError), status.detached.log.open(encoding="utf-8", errors="replace") as log:
+                yield from (f"           | {line.rstrip()}" for line in deque(log, _LAST_LINES))
     counts = Counter(entry["state"] for entry in jobs)
     yield f"  jobs     {', '.join(f'{count} {state}' for state, count in counts.items())}"
     if status.live is not None and status.is_alive:
@@ -254,19 +302,41 @@ def status_lines(status: RunStatus, now_s: float | None = None) -> Iterator[str]
             yield f"  stalled  {job}: {stall['name']} {stall['what']} (for {stall['for_s']} s)"
 
 
+def _describe_end(status: RunStatus) -> str:
+    """Describe a run whose manifest records how its jobs have ended."""
+    manifest = status.manifest
+    state, cause = str(manifest.get("state")), manifest.get("cause")
+    reason = f": {cause}" if cause else ""
+    if status.detached is not None and status.has_unrecorded_failure:
+        code, is_tuning = status.detached.exit_code, status.folder.name == TUNING
+        how = "ended unexpectedly" if code is None else f"exited with code {code}"
+        advice = f"; continue the run with decentral resume {status.name}" * (is_tuning or code is None)
+        return f"the launcher {how} after the {'tuning' if is_tuning else 'jobs'} ({state}{reason}){advice}"
+    if status.is_finishing:
+        return f"{state}; the report is being written"
+    return f"{state} at {manifest.get('ended_utc')} with exit code {manifest.get('exit_code')}{reason}"
+
+
 def _describe_state(status: RunStatus) -> str:
     manifest, launcher = status.manifest, status.launcher
-    state, cause = str(manifest.get("state")), manifest.get("cause")
+    state = str(manifest.get("state"))
     if status.life == "ended":
-        reason = f": {cause}" if cause else ""
-        return f"{state} at {manifest.get('ended_utc')} with exit code {manifest.get('exit_code')}{reason}"
+        return _describe_end(status)
     if status.life == "running":
         since = f"running since {manifest.get('started_utc')}"
         return since if state == "running" else f"{state}; the report is being written"
     if launcher is None or status.life == "gone":
         pid = "unknown" if launcher is None else launcher.pid
+        how = ""
+        if status.detached is not None:
+            killed = " (it was killed, for example by a logout, a reboot or a lack of memory)"
+            how = (
+                killed
+                if status.detached.exit_code is None
+                else f" with exit code {status.detached.exit_code}"
+            )
         return (
-            f"the launcher (pid {pid}) ended unexpectedly; continue the run with decentral resume "
+            f"the launcher (pid {pid}) ended unexpectedly{how}; continue the run with decentral resume "
             f"{status.name}"
         )
     if status.life == "elsewhere":
@@ -337,12 +407,25 @@ def log_files(status: RunStatus, source: str | None) -> list[Path]:
     """Return the paths of the requested logs of the running job, or else of the last job that started.
 
     ``source`` says whose log to return. It is a node number, a host name, ``observer`` (the process that
-    evaluates the averaged model) or ``timekeeper`` (the process that emulates the network). None selects the
-    printed output of all hosts. The files of a running job may not exist yet.
+    evaluates the averaged model), ``timekeeper`` (the process that emulates the network) or ``launcher``.
+    None selects the printed output of all hosts, and of the launcher if it is detached. The files of a
+    running job may not exist yet.
 
     Raises:
         ConfigError: the job has no such log.
     """
+    if source == "launcher" and all(host["host"] != source for host in status.hosts):
+        if not (status.run / LAUNCHER_LOG).exists():
+            raise ConfigError(
+                f"{status.name} has no log of the launcher, because it was started without --detach; look in "
+                "the terminal in which it was started"
+            )
+        return [status.run / LAUNCHER_LOG]
+    launcher_logs = [] if status.detached is None else [status.detached.log]
+    if source is None and launcher_logs:
+        with suppress(ConfigError):  # no job has started yet
+            return [*sorted(_current_job(status).log("x").parent.glob("*.log")), *launcher_logs]
+        return launcher_logs
     folder, running = _current_job(status), status.current_job
     hosts = {path.stem: path for path in sorted(folder.log("x").parent.glob("*.log"))}
     if source is None:
@@ -409,13 +492,13 @@ class LogFollower:
                     self.echo(f"==> {path} <==")
                 self._last_path = path
             for line in lines:
-                self.echo(line.decode("utf-8", errors="replace").rstrip("\n"))
+                self.echo(line.decode("utf-8", errors="replace").rstrip("\r\n"))
 
     def follow(self, status: RunStatus) -> RunStatus:
         """Print new log lines until the run ends, and return the run's final status."""
-        while status.is_alive:
+        while status.is_alive or status.is_finishing:
             time.sleep(FOLLOW_EVERY_S)
-            status = read_status(status.folder)
+            status = read_status(status.run)
             with suppress(ConfigError):  # this job has no such log, but the next job may have one
                 self.show(status)
         return status
@@ -439,20 +522,41 @@ class LogFollower:
 def stop_run(status: RunStatus, *, now: bool) -> RunStatus:
     """Stop a run as Ctrl-C does, wait until it has ended, and return its final status.
 
-    With ``now``, the launcher does not wait for the nodes' last log lines, as after a second Ctrl-C.
+    With ``now``, the launcher does not wait for the nodes' last log lines, as after a second Ctrl-C. If no
+    signal can reach the launcher, a file in the run folder asks the launcher to stop.
 
     Raises:
-        RunFailed: the run cannot be stopped from this machine, or does not stop in time.
+        RunFailed: the run is not running, cannot be stopped from this machine, or does not stop in time.
+        PreflightError: the run folder is not writable.
     """
     launcher = status.launcher
-    if launcher is not None and status.life == "elsewhere":
+    if launcher is not None and status.life == "elsewhere" and not status.is_alive:
         raise RunFailed(
-            f"{status.name} was started on host {launcher.host}: run decentral stop {status.name} there"
+            f"{status.name} was started on host {launcher.host} and has not reported progress recently; if "
+            f"it is still running, run decentral stop {status.name} there"
         )
     if launcher is None or not status.is_alive:
         raise RunFailed(
             f"{status.name} is not running, so there is nothing to stop; see decentral status {status.name}"
         )
+    if launcher.is_local and CAN_SEND_INTERRUPT:
+        _signal_launcher(launcher, now=now)
+    else:
+        write_stop_request(status.run, launcher, now=now)
+    deadline_s = time.monotonic() + STOP_TIMEOUT_S
+    while _is_still_working(launcher, status.run):
+        if time.monotonic() > deadline_s:
+            advice = f"use kill -KILL {launcher.pid}" if CAN_SEND_INTERRUPT else "use the Task Manager"
+            raise RunFailed(
+                f"the launcher of {status.name} (pid {launcher.pid}) did not exit within "
+                f"{STOP_TIMEOUT_S:.0f} s; {advice} on host {launcher.host} to end it and all its processes"
+            )
+        time.sleep(0.05)
+    return read_status(status.run)
+
+
+def _signal_launcher(launcher: Launcher, *, now: bool) -> None:
+    """Send Ctrl-C to a launcher on this machine, twice with ``now``, unless the launcher has exited."""
     process = launcher.process()
     try:
         if process is not None:
@@ -467,12 +571,14 @@ def stop_run(status: RunStatus, *, now: bool) -> RunStatus:
         raise RunFailed(
             f"pid {launcher.pid} belongs to another user; run decentral stop as that user"
         ) from error
-    deadline_s = time.monotonic() + STOP_TIMEOUT_S
-    while launcher.process() is not None and read_status(status.folder).launcher is not None:
-        if time.monotonic() > deadline_s:
-            raise RunFailed(
-                f"the launcher of {status.name} (pid {launcher.pid}) did not exit within "
-                f"{STOP_TIMEOUT_S:.0f} s; use kill -KILL {launcher.pid} to end it and all its processes"
-            )
-        time.sleep(0.05)
-    return read_status(status.folder)
+
+
+def _is_still_working(launcher: Launcher, run: Path) -> bool:
+    """Return whether ``launcher`` has yet to finish its work on the folder ``run``."""
+    if launcher.is_local and launcher.process() is None:
+        return False
+    status = read_status(run)
+    # A notebook outlives its run, and then removes itself from the manifest.
+    return status.launcher == launcher and (
+        launcher.is_local or status.life == "elsewhere" or status.is_finishing
+    )

@@ -156,7 +156,7 @@ class TestStatus:
         text = "\n".join(status_lines(read_status(tmp_path / "run")))
         assert "ended unexpectedly; continue the run with decentral resume run" in text
 
-    def test_run_on_another_host_is_shown_but_cannot_be_stopped(self, tmp_path: Path) -> None:
+    def test_run_on_another_host_is_shown_and_a_silent_one_cannot_be_stopped(self, tmp_path: Path) -> None:
         elsewhere = vars(replace(Launcher.current(), host="h9"))
         folder = run_folder(tmp_path / "run", launcher=elsewhere)
         assert "no recent progress was reported; check on host h9" in "\n".join(
@@ -165,7 +165,8 @@ class TestStatus:
         display = Progress(LiveFile(RunFolder(folder)))
         display.announce_jobs([("EL", 1)], nodes=3, max_rounds=10)
         assert "running on host h9" in "\n".join(status_lines(read_status(folder)))
-        with pytest.raises(RunFailed, match="was started on host h9: run decentral stop run there"):
+        display.close()
+        with pytest.raises(RunFailed, match=r"was started on host h9 and .* run decentral stop run there"):
             stop_run(read_status(folder), now=False)
 
     @pytest.mark.slow
