@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from functools import cache
 from itertools import repeat
 from multiprocessing import get_context, parent_process
@@ -20,7 +21,6 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
 
 from decentral.errors import DecentralError
 from decentral.files.atomic_write import write_atomically
-from decentral.launch.hosts.probe import core_count
 from decentral.results import privacy, recorded, sweeps, tables
 from decentral.results.compare import (
     COSTS,
@@ -64,6 +64,7 @@ from decentral.results.read import (
 from decentral.results.servers import describe_server_traffic
 from decentral.results.style import Format, encode_figure, evaluation_split, new_figure
 from decentral.results.tables import Cell, Table, build_comparison_table, table_from_rows
+from decentral.system import CAN_FORK, count_cores
 
 FORMATS: tuple[Format, ...] = ("pdf", "png")
 _TEMPLATES = Path(__file__).parent / "templates"
@@ -99,13 +100,33 @@ def write_report(folder: Path, extra_format: Format | None = None) -> Run:
         "svg",
         *(kind for kind in FORMATS if kind in existing_formats or kind == extra_format),
     ]
-    # Forked workers inherit the run, so it does not have to be pickled.
     planned = plots(run)
-    with ProcessPoolExecutor(core_count(), get_context("fork"), _start_worker, (run, planned)) as pool:
-        drawn = zip(planned, pool.map(_draw, range(len(planned)), repeat(kinds)), strict=True)
-        page = render_report(run, _save_figures(drawn, folder / "figures"))
+    with _draw_figures(run, planned, kinds) as files:
+        page = render_report(run, _save_figures(zip(planned, files, strict=True), folder / "figures"))
     write_atomically(folder / "report.html", page.encode())
     return run
+
+
+@contextmanager
+def _draw_figures(
+    run: Run, planned: Sequence[Plot], kinds: Sequence[Format]
+) -> Iterator[Iterator[dict[Format, bytes]]]:
+    """Yield an iterator over the files of each planned figure, as ``_draw_figure`` returns them.
+
+    Forked workers draw the figures in parallel. They inherit the run and the imported libraries. Without
+    fork, this process draws the figures, because starting new interpreters would use up most of the gain.
+    """
+    if not CAN_FORK:
+        yield (_draw_figure(run, plot, kinds) for plot in planned)
+        return
+    with ProcessPoolExecutor(count_cores(), get_context("fork"), _start_worker, (run, planned)) as pool:
+        yield pool.map(_draw, range(len(planned)), repeat(kinds))
+
+
+def _draw_figure(run: Run, plot: Plot, kinds: Sequence[Format]) -> dict[Format, bytes]:
+    """Draw a figure, and return its file contents for each format in ``kinds``, or {} if it has no data."""
+    figure = plot.draw(run)
+    return {} if figure is None else {kind: encode_figure(figure, kind) for kind in kinds}
 
 
 def _save_figures(
@@ -143,13 +164,9 @@ def _exit_with_parent() -> None:
 
 
 def _draw(index: int, kinds: Sequence[Format]) -> dict[Format, bytes]:
-    """Draw the report's figure number ``index``, and return its file contents for each format in ``kinds``.
-
-    The result is {} if the run has no data for the figure.
-    """
+    """In a plotting worker, call ``_draw_figure`` for the report's figure number ``index``."""
     ((run, planned),) = _worker_state
-    figure = planned[index].draw(run)
-    return {} if figure is None else {kind: encode_figure(figure, kind) for kind in kinds}
+    return _draw_figure(run, planned[index], kinds)
 
 
 @cache
@@ -403,7 +420,7 @@ def main() -> None:
     try:
         print(json.dumps(summarize_for_terminal(write_report(Path(sys.argv[1])))))
     except DecentralError as error:
-        print(error)
+        sys.stdout.buffer.write(f"{error}\n".encode(errors="backslashreplace"))
         sys.exit(error.exit_code)
     finally:
         gc.freeze()  # Skip a slow garbage collection at exit.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import resource
 import signal
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -34,6 +33,7 @@ from decentral.launch.worker.agent_channel import ProgressReporter
 from decentral.launch.worker.inline_job import create_inline_job
 from decentral.launch.worker.workload import build_workload
 from decentral.node.log import Listener
+from decentral.system import raise_open_file_limit
 from decentral.training.interfaces import LoadedTask
 from decentral.transport.channels import Channel
 
@@ -62,17 +62,14 @@ class InlineExecutor(Executor):
         self._parallel = self.is_nonblocking = parallel and self._breakpoint is None
         self._running: list[tuple[Job, _Child, ProgressTable]] = []
         self._diagnosis = ExitDiagnosis()
-        self._tasks: dict[str, LoadedTask] = {}
+        self.tasks: dict[str, LoadedTask] = {}
+        """The tasks that this process has loaded, by their key."""
         # Use one thread, as node processes do. More threads would sum in another order and change the
         # results.
         self._previous_threads = torch.get_num_threads()
         torch.set_num_threads(1)
         self._thread_limit = threadpool_limits(1)
-        # Every node has an open log file, and the default limit on many hosts is 1024 open files.
-        self._previous_file_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(
-            resource.RLIMIT_NOFILE, (self._previous_file_limit[1], self._previous_file_limit[1])
-        )
+        self._restore_file_limit = raise_open_file_limit()  # every node has an open log file
 
     def max_concurrent_jobs(self, jobs: Sequence[Job], cores: int) -> int:
         """Return how many jobs to run at once: one per core, or fewer if the jobs have many nodes."""
@@ -89,7 +86,7 @@ class InlineExecutor(Executor):
         # Load and warm up the task before forking, so that all jobs share this work. If the user's task
         # raises an exception, the job's process will raise it again and report it.
         with suppress(Exception), skip_breakpoints():
-            compute_fingerprint(load_learning(job.spec.training, self._tasks))
+            compute_fingerprint(load_learning(job.spec.training, self.tasks))
         display.tick()
 
         table = ProgressTable(job.arm.nodes)
@@ -97,8 +94,7 @@ class InlineExecutor(Executor):
         def body(channel: Channel[_JobMessage, _JobMessage]) -> None:
             with Interruption().installed() as signals:
                 signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
-                reporter = ProgressReporter(channel.send, table)
-                outcome = self._run(job, reporter, signals, refuse_breakpoints(_HIDDEN_BREAKPOINT_ADVICE))
+                outcome = self.run_as_child(job, ProgressReporter(channel.send, table), signals)
             channel.send(_JobEnded(outcome))
 
         # Block the signals until the child has installed its handlers.
@@ -118,7 +114,11 @@ class InlineExecutor(Executor):
         self._running = []
         self._thread_limit.unregister()
         torch.set_num_threads(self._previous_threads)
-        resource.setrlimit(resource.RLIMIT_NOFILE, self._previous_file_limit)
+        self._restore_file_limit()
+
+    def run_as_child(self, job: Job, listener: Listener, interruption: Interruption) -> Outcome:
+        """Run ``job`` to its end in the current process, which has no terminal, and return its outcome."""
+        return self._run(job, listener, interruption, refuse_breakpoints(_HIDDEN_BREAKPOINT_ADVICE))
 
     def _run_with_debugger(
         self, job: Job, display: Progress, interruption: Interruption
@@ -160,7 +160,7 @@ class InlineExecutor(Executor):
         with ExitStack() as logs, skip_breakpoints():
             try:
                 check_compiled(job.spec.training)
-                learning, resumed = load_learning(job.spec.training, self._tasks), job.resumed
+                learning, resumed = load_learning(job.spec.training, self.tasks), job.resumed
                 nominal_ns = learning.measured_ns() if resumed is None else resumed.nominal_ns
                 workload = build_workload(job.spec.world, learning, nominal_ns)
                 inline_job = create_inline_job(
@@ -184,7 +184,7 @@ class InlineExecutor(Executor):
         Also pass on signals such as Ctrl-C.
         """
         ready = wait_readable(
-            [interruption, *(child.channel for _, child, _ in self._running)], _POLL_INTERVAL_S
+            [interruption, *(child.channel for _, child, _ in self._running)], POLL_INTERVAL_S
         )
         if interruption in ready:
             interruption.drain()
@@ -206,10 +206,7 @@ class InlineExecutor(Executor):
         try:
             message = child.channel.receive()
         except EOFError:
-            description = self._diagnosis.describe(child.kill_and_wait())
-            if interruption.count:
-                return outcome_from_error(Interrupted("interrupted by the user"))
-            return outcome_from_error(RunFailed(f"the process of this job {description}"))
+            return self._outcome_from_exit(child.kill_and_wait(), interruption)
         match message:
             case Evaluated():
                 display.evaluated(*message)
@@ -218,8 +215,15 @@ class InlineExecutor(Executor):
                 return outcome
         return None
 
+    def _outcome_from_exit(self, status: int, interruption: Interruption) -> Outcome:
+        """Return the outcome of a job whose process has exited with ``status`` before the job's end."""
+        description = self._diagnosis.describe(status)
+        if interruption.count:
+            return outcome_from_error(Interrupted("interrupted by the user"))
+        return outcome_from_error(RunFailed(f"the process of this job {description}"))
 
-_POLL_INTERVAL_S = 0.2
+
+POLL_INTERVAL_S = 0.2
 _DEBUGGER_HINT = "type continue to go to the next one, detach to finish the job, or quit to end the run"
 _HIDDEN_BREAKPOINT_ADVICE = (
     "--executor inline finds only the breakpoints in your own modules that are imported before the run; "

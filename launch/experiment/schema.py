@@ -22,6 +22,7 @@ from pydantic import (
     Field,
     SerializerFunctionWrapHandler,
     Tag,
+    field_validator,
     model_serializer,
     model_validator,
 )
@@ -318,6 +319,14 @@ class TrainSettings(Settings):
     device: Annotated[str, Field(pattern=r"^(cpu|cuda(:\d+)?|auto)$", examples=["cuda"])] = "cpu"
     compile: bool = True
     together: Annotated[int, Field(ge=1, examples=[16])] | None = None
+
+    @field_validator("device", mode="before")
+    @classmethod
+    def _refuse_apple_gpu(cls, device: Any) -> Any:
+        if isinstance(device, str) and device.partition(":")[0] == "mps":
+            expectation = "decentral does not support Apple's GPUs, because its GPU training needs CUDA"
+            raise validation_error(expectation, "remove it to train on the CPU")
+        return device
 
     @model_validator(mode="after")
     def _check_consistency(self) -> TrainSettings:

@@ -8,6 +8,7 @@ import traceback
 
 from decentral.errors import ConfigError, PreflightError, format_problem
 from decentral.launch.experiment.run import TrainingSpec
+from decentral.system import CAN_FORK
 from decentral.training.interfaces import (
     LoadedTask,
 )
@@ -50,10 +51,12 @@ def _count_gpus() -> int:
 
     Counting initializes CUDA, and a process that has initialized CUDA cannot fork children that use a GPU. So
     a child process does the counting. NVIDIA's management library (NVML) would not initialize CUDA, but it
-    does not count GPU slices.
+    does not count GPU slices. On systems where decentral never forks, this process does the counting.
     """
     import torch
 
+    if not CAN_FORK:
+        return torch.cuda.device_count() if torch.cuda.is_available() else 0
     child = os.fork()
     if child == 0:
         count = _COUNT_FAILED
