@@ -38,6 +38,7 @@ from decentral.launch.session import (
     read_job_states,
     run_experiment,
 )
+from decentral.system import link_path
 
 
 def repeat_run(run: Path, options: RunOptions, display: Progress) -> Path:
@@ -176,7 +177,7 @@ def _link(original: Path, place: Path) -> None:
     The rest is linked file by file, because ``os.walk`` does not enter a linked subfolder.
     """
     if not os.path.lexists(place):
-        place.symlink_to(original)
+        link_path(original, place)
     elif place.is_dir() and not place.is_symlink() and original.is_dir():
         for entry in original.iterdir():
             if entry.is_dir() and not entry.is_symlink() and not os.path.lexists(place / entry.name):
@@ -194,9 +195,11 @@ def _use_code(code: UserCode, base: Path) -> Iterator[None]:
                 stack.enter_context(
                     _set_variable(name, os.path.abspath(os.path.expanduser(os.environ[name])))
                 )
-        inherited = [os.path.abspath(entry) for entry in os.environ.get("PYTHONPATH", "").split(":") if entry]
+        inherited = [
+            os.path.abspath(entry) for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry
+        ]
         folders = code.list_folders(base)
-        stack.enter_context(_set_variable("PYTHONPATH", ":".join([*map(str, folders), *inherited])))
+        stack.enter_context(_set_variable("PYTHONPATH", os.pathsep.join([*map(str, folders), *inherited])))
         use_folders(code.modules, folders)
         if code.working_folder is not None:
             stack.enter_context(chdir(base / code.working_folder))
@@ -241,7 +244,7 @@ def _find_bypassed_copies(code: UserCode, base: Path) -> Iterator[str]:
             yield f"module {name} is imported {place}, and not from its copy in the run folder"
     for path in sorted({file.path for name in code.files for file in list_opened_files(base / name)}):
         for name, content in code.files.items():
-            is_original = path.endswith(f"/{name}") and not (
+            is_original = Path(path).as_posix().endswith(f"/{name}") and not (
                 name.endswith(".py") or base in Path(path).parents
             )
             if is_original and os.path.isfile(path) and Path(path).read_bytes() != content:

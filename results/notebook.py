@@ -15,6 +15,7 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 
 from decentral.errors import ConfigError, format_problem, suggest_choice
+from decentral.files.names import list_files
 from decentral.results import metrics, recorded
 from decentral.results.compare import CURVE_STATISTICS, TARGETS, compare_arms, swept_values
 from decentral.results.labels import choose_fonts, make_label
@@ -219,7 +220,7 @@ class Results:
         for job in self.logs.jobs:
             if (job.arm, job.seed, job.state) == (arm, seed, DAMAGED):
                 raise ConfigError(f"{arm} seed {seed} is damaged: {job.cause}")
-        files = sorted((self.folder / (folders[arm, seed] or "") / "models").glob("*.npy"))
+        files = list_files(self.folder / (folders[arm, seed] or "") / "models", "*.npy")
         if not files:
             raise ConfigError(
                 f"{arm} seed {seed} has no saved models: either the job did not finish, or run.save_models "

@@ -31,6 +31,7 @@ from decentral import NS_PER_S
 from decentral.errors import ConfigError, format_ranges
 from decentral.files.event_log import SCHEMA_VERSION, read_json
 from decentral.files.integrity import find_damage
+from decentral.files.names import list_files
 from decentral.files.recorded_fields import ROUND_FIELDS
 
 Event: TypeAlias = dict[str, Any]
@@ -256,7 +257,7 @@ def _check_files(job: Job, folder: Path, entry: Mapping[str, Any], settings: Map
     if job.state != "done" or "lost" not in entry or "save_models" not in settings.get("run", {}):
         return job  # Without the arm's settings and the list of lost nodes, the expected files are unknown.
     job_folder = folder / entry["folder"]
-    if settings["run"]["save_models"] and not any((job_folder / "models").glob("*.npy")):
+    if settings["run"]["save_models"] and not list_files(job_folder / "models", "*.npy"):
         # People delete all models to save space. The curves and tables need only the logs.
         settings, entry = {**settings, "run": {"save_models": False}}, {**entry, "checksum": None}
     damage = find_damage(job_folder, settings, entry)
@@ -835,7 +836,7 @@ class _Reader:
         if job.folder is None:
             return job
         job_folder = self._folder / job.folder
-        logs = {int(path.stem): self._read(path) for path in sorted((job_folder / "nodes").glob("*.jsonl"))}
+        logs = {int(path.stem): self._read(path) for path in list_files(job_folder / "nodes", "*.jsonl")}
         nodes = nodes or len(logs)
         ends = {node: end for node, log in logs.items() for end in log.events_of("end")}
         # A node whose process died after it finished its work does not count as lost.

@@ -1,4 +1,7 @@
-"""The disk cache of machine code. Code that other users can change is never loaded."""
+"""The disk cache of machine code. Code that other users can change is never loaded.
+
+On Windows, permissions are not checked. The default cache is in the user's profile, which is private there.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from decentral.launch.hosts.probe import find_permission_problem, find_status_problem
+from decentral.system import HAS_POSIX_PERMISSIONS, open_directly
 
 _DIGEST_BYTES = 32
 
@@ -20,7 +24,7 @@ def secure_cache(folder: Path | None) -> str | None:
     Returns:
         A warning for the user, or None if there is nothing to report.
     """
-    if folder is None:
+    if folder is None or not HAS_POSIX_PERMISSIONS:
         return None
     if (reason := _make_private(folder)) is not None:
         return (
@@ -44,8 +48,8 @@ def load_entry(path: Path) -> bytes | None:
         return None
     try:
         # The open file is checked, so nobody can replace it between the check and the read.
-        with open(path, "rb", opener=_open_directly) as file:
-            if find_status_problem(str(path), os.fstat(file.fileno())) is not None:
+        with open(path, "rb", opener=open_directly) as file:
+            if HAS_POSIX_PERMISSIONS and find_status_problem(str(path), os.fstat(file.fileno())):
                 return None
             digest, content = file.read(_DIGEST_BYTES), file.read()
     except OSError:
@@ -80,16 +84,13 @@ def _make_private(folder: Path) -> str | None:
     Returns:
         The reason why the folder still cannot be trusted, or None if it can be trusted.
     """
+    if not HAS_POSIX_PERMISSIONS:
+        return None
     with suppress(OSError):  # it does not exist yet, or the disk is read-only
         status = folder.lstat()  # the target of a link may be used for other things
         if stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and status.st_mode & 0o777 != 0o700:
             folder.chmod(0o700)
     return find_permission_problem(str(folder), own_group=True)
-
-
-def _open_directly(path: str, flags: int) -> int:
-    """Open ``path`` like ``os.open``, but refuse a symbolic link and do not block on a named pipe."""
-    return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
 
 
 def _hash(path: Path, content: bytes) -> bytes:

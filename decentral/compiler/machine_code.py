@@ -17,6 +17,7 @@ from decentral import AnyArray, IntArray
 from decentral.compiler.code_cache import load_entry, store_entry
 from decentral.compiler.program import ALIGNMENT, Program
 from decentral.compiler.tensors import Size, UnsupportedError
+from decentral.files.names import list_files
 
 _HEADER_BYTES = 8
 """The length of a cache entry's header, which holds the size of the workspace that the code needs."""
@@ -113,7 +114,7 @@ def compile_program(
 
 
 def _create_target_machine() -> tuple[Any, str]:
-    """Return a new LLVM target machine for this CPU, and the CPU's name and features.
+    """Return a new LLVM target machine for this CPU, and a description of the system and the CPU.
 
     Each execution engine needs its own target machine, because the engine takes ownership and frees it.
     """
@@ -123,13 +124,14 @@ def _create_target_machine() -> tuple[Any, str]:
     machine = llvm.Target.from_default_triple().create_target_machine(
         cpu=processor, features=features, opt=3, jit=True
     )
-    return machine, f"{processor} {features}"
+    # Windows and WSL can share a cache and a CPU, but have different calling conventions.
+    return machine, f"{llvm.get_process_triple()} {processor} {features}"
 
 
 @cache
 def _hash_sources(folder: Path) -> str:
     """Return a hash of the Python source files in ``folder``."""
-    content = b"".join(path.read_bytes() for path in sorted(folder.glob("*.py")))
+    content = b"".join(path.read_bytes() for path in list_files(folder, "*.py"))
     return sha256(content).hexdigest()
 
 

@@ -19,7 +19,8 @@ import numpy as np
 
 from decentral import AnyArray
 from decentral.errors import PreflightError
-from decentral.system import find_c_function, lock_file
+from decentral.files.names import list_files
+from decentral.system import find_c_function, lock_file, retry_while_in_use
 
 
 def data_folder() -> Path:
@@ -127,7 +128,7 @@ def load_cached_arrays(
                 _write_arrays(folder, dict(build()))
     try:
         # Convert to a plain array, because np.memmap adds overhead to every indexing operation.
-        return {path.stem: np.asarray(np.load(path, mmap_mode="r")) for path in folder.glob("*.npy")}
+        return {path.stem: np.asarray(np.load(path, mmap_mode="r")) for path in list_files(folder, "*.npy")}
     except (OSError, ValueError) as error:
         raise PreflightError(
             f"{folder} is damaged ({error}); delete this folder, and the next run will rebuild it"
@@ -149,7 +150,7 @@ def _write_arrays(folder: Path, arrays: dict[str, AnyArray | ChunkedArray]) -> N
                         np.save(file, np.ascontiguousarray(array), allow_pickle=False)
                     file.flush()
                     os.fsync(file.fileno())
-            scratch.rename(folder)
+            retry_while_in_use(lambda: scratch.rename(folder))
         finally:
             shutil.rmtree(scratch, ignore_errors=True)
     # Return the memory to the system. With raised malloc thresholds, freed arrays would stay in the heap, and
@@ -168,7 +169,7 @@ def _resolve_folder(variable: str, xdg_variable: str, home_subfolder: str) -> Pa
     configured, xdg = os.environ.get(variable), os.environ.get(xdg_variable, "")
     try:
         # The XDG specification says that relative paths are to be ignored.
-        base = Path(xdg) if xdg.startswith("/") else Path("~", home_subfolder)
+        base = Path(xdg) if os.path.isabs(xdg) else Path("~", home_subfolder)
         folder = (Path(configured) if configured else base / "decentral").expanduser().absolute()
     except RuntimeError as error:  # neither HOME nor the user database names a home folder
         raise PreflightError(
@@ -217,7 +218,7 @@ def file_lock(path: Path) -> Iterator[None]:
     """
     with explain_write_errors(path.parent):
         path.parent.mkdir(0o775, parents=True, exist_ok=True)  # compiled code is kept below the cache folder
-        file = path.open("a")
+        file = path.open("ab")
     with file:
         lock_file(file.fileno())
         yield

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from decentral.errors import PreflightError
+from decentral.system import CAN_MOVE_OPEN_FILES, max_path_length, open_for_sync, retry_while_in_use
 
 
 def write_atomically(
@@ -36,7 +37,7 @@ def write_atomically(
             if synced:
                 file.flush()
                 os.fsync(file.fileno())
-        temporary.replace(path)
+        retry_while_in_use(lambda: temporary.replace(path))
         if synced:
             sync_path(path.parent)
     except OSError as error:
@@ -60,10 +61,15 @@ def make_synced_folder(folder: Path) -> None:
 def sync_path(path: Path) -> None:
     """Sync a file's content or a folder's entries to disk, so that they survive a power cut.
 
+    On macOS, ``fsync`` leaves the data in the disk's own cache. ``F_FULLFSYNC`` would empty that cache, but
+    is too slow to call for every node at every checkpoint. Checksums reveal the files that a power cut has
+    damaged, and the job then resumes from an older checkpoint or runs again.
+
     Raises:
         OSError: the path cannot be opened, or the disk fails.
     """
-    fd = os.open(path, os.O_RDONLY)
+    if (fd := open_for_sync(path)) is None:
+        return
     try:
         os.fsync(fd)
     except OSError as error:
@@ -75,7 +81,20 @@ def sync_path(path: Path) -> None:
 
 def make_write_error(path: Path, error: OSError, extra_hint: str = "") -> PreflightError:
     """Return the error for a ``path`` that cannot be written, with ``extra_hint`` as further advice."""
-    return PreflightError(
-        f"cannot write {path}: {error.strerror}; free some disk space, make the folder writable, or choose "
-        f"another folder with --out{extra_hint}"
+    advice = "free some disk space, make the folder writable, or choose another folder with --out"
+    if isinstance(error, PermissionError) and not CAN_MOVE_OPEN_FILES:
+        advice = "close the programs that have it open, such as a spreadsheet, or make the folder writable"
+    elif problem := describe_long_path(len(str(error.filename or path))):
+        advice = problem
+    return PreflightError(f"cannot write {path}: {error.strerror}; {advice}{extra_hint}")
+
+
+def describe_long_path(length: int) -> str | None:
+    """Return a message with advice if this system refuses paths of ``length`` characters, or else None."""
+    if (limit := max_path_length()) is None or length <= limit:
+        return None
+    return (
+        f"paths of {length} characters are needed, but Windows allows {limit}; choose a shorter folder with "
+        "--out, shorten the names of the experiment and its arms, or enable long paths in Windows "
+        "(LongPathsEnabled)"
     )

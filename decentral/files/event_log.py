@@ -12,6 +12,7 @@ from typing import IO, Any, Literal, Protocol, TypeAlias
 import numpy as np
 
 from decentral.files.atomic_write import make_write_error
+from decentral.system import retry_while_in_use
 
 
 @contextmanager
@@ -140,7 +141,7 @@ class MemoryRecorder:
 def read_json(path: Path) -> dict[str, Any]:
     """Return the JSON object in the file ``path``, or an empty dict if it is missing or damaged."""
     try:
-        content = json.loads(path.read_bytes())
+        content = json.loads(retry_while_in_use(path.read_bytes, timeout_s=1.0))
     except (OSError, ValueError, RecursionError):
         return {}
     return content if isinstance(content, dict) else {}

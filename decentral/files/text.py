@@ -6,6 +6,7 @@ If a setting is marked with ``NamesFile``, a run keeps a copy of the file and gi
 from __future__ import annotations
 
 import codecs
+import re
 from pathlib import Path
 from typing import Annotated, TypeAlias
 
@@ -21,6 +22,12 @@ _BYTE_ORDER_MARKS = (
 
 MAX_FILE_MIB = 512
 """The largest file that a setting may name."""
+
+BACKSLASH_ADVICE = (
+    "a backslash inside double quotes starts an escape sequence, so write a Windows path with forward "
+    r"""slashes, as in "C:/data/graph.csv", or in single quotes, as in 'C:\data\graph.csv'"""
+)
+"""The advice for a Windows path in a double-quoted TOML string."""
 
 
 class NamesFile:
@@ -77,4 +84,8 @@ def read_file_bytes(path: str | Path) -> bytes:
         return file.read_bytes()
     except (OSError, RuntimeError) as error:  # RuntimeError: ``~name`` of an unknown user
         cause = getattr(error, "strerror", None) or error
-        raise DataError(f"the file cannot be read ({cause}); correct the path or the file") from error
+        advice = "correct the path or the file"
+        # In "data\new.csv", TOML reads a line break. A --set value with an invalid escape keeps its quotes.
+        if re.search(r'[\b\t\n\f\r]|^".*\\', str(path)):
+            advice = BACKSLASH_ADVICE
+        raise DataError(f"the file cannot be read ({cause}); {advice}") from error

@@ -133,7 +133,7 @@ def _format_missing_revision(repository: str) -> str:
     from huggingface_hub import constants, model_info
 
     if os.path.isdir(repository):
-        return f'this is a relative path; write "{os.path.abspath(repository)}"'
+        return f'this is a relative path; write "{Path(os.path.abspath(repository)).as_posix()}"'
     problem = "the name has no revision, so another run may load different weights"
     with suppress(_Unreachable):
         if not _is_offline():

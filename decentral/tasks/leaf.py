@@ -19,6 +19,7 @@ import numpy as np
 from decentral import AnyArray, IntArray
 from decentral.data.storage import data_folder
 from decentral.errors import DataError, format_toml_value
+from decentral.files.names import list_files
 from decentral.files.text import read_text
 from decentral.tasks.convnet import ConvNetTask
 from decentral.training.interfaces import Split
@@ -171,7 +172,7 @@ class LeafTask(ConvNetTask):
     def _find(self, split: Split, configured: str | None) -> list[Path]:
         folders = self._folders(configured, f"data/{split}", f"per_user_data/{split}", split)
         for folder in folders:
-            if files := sorted(folder.glob("[!.]*.json")):
+            if files := list_files(folder, "[!.]*.json"):
                 return files
         raise DataError(
             f"{self._name}: there are no JSON files in {' or '.join(map(str, folders))}; generate them with"

@@ -19,6 +19,7 @@ from annotated_types import Ge
 from decentral import AnyArray
 from decentral.data.storage import data_folder, hash_file_contents, load_cached_arrays
 from decentral.errors import DataError, format_problem, prefix_config_errors
+from decentral.files.names import list_files
 from decentral.files.text import decode_text
 from decentral.system import count_cores
 from decentral.tasks._causality import USE_CAUSAL, check_behavior, check_config, vocabulary_size
@@ -413,7 +414,7 @@ class PretrainedText(PartlyExchanged):
 
     def _text_files(self) -> list[Path]:
         folder = data_folder() / self.text
-        if files := sorted(folder.glob("*.txt")):
+        if files := list_files(folder, "*.txt"):
             return files
         raise DataError(
             f"{folder}: there are no *.txt files in this folder; put text files there, or set data.text to "

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from string import ascii_lowercase, ascii_uppercase, digits
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple, TypeAlias
@@ -20,6 +21,7 @@ from annotated_types import Ge
 from decentral import AnyArray, IntArray
 from decentral.data.storage import data_folder, hash_file_contents, load_cached_arrays
 from decentral.errors import DataError
+from decentral.files.names import list_files
 from decentral.files.text import decode_text, read_text
 from decentral.training.batches import DataSplit
 from decentral.training.inspection.findings import Findings
@@ -143,10 +145,10 @@ def find_leaf_files(folder: Path) -> tuple[list[Path], list[Path]]:
         DataError: there are training files but no test files, or the reverse.
     """
     steps: dict[str, list[Path]] = {step: [] for step in _LEAF_STEPS}
-    for file in folder.glob("all_data*.json"):
+    for file in list_files(folder, "all_data*.json"):
         steps[next(step for step, name in _LEAF_STEPS.items() if name.search(file.name))].append(file)
     for step in _LEAF_STEPS:
-        steps[step] += (folder / step).glob("[!.]*.json")
+        steps[step] += list_files(folder / step, "[!.]*.json")
     if bool(steps["train"]) != bool(steps["test"]):
         present, missing = ("train", "test") if steps["train"] else ("test", "train")
         raise DataError(
@@ -154,7 +156,8 @@ def find_leaf_files(folder: Path) -> tuple[list[Path], list[Path]]:
             "files, or keep only the file from before LEAF's split"
         )
     last = next((files for step, files in steps.items() if files and step != "test"), [])
-    return sorted(last), sorted(steps["test"])
+    by_parts = attrgetter("parts")  # Windows would compare the paths themselves without regard to case
+    return sorted(last, key=by_parts), sorted(steps["test"], key=by_parts)
 
 
 def read_leaf(files: Sequence[Path], stride: int, min_characters: int, tests: Sequence[Path] = ()) -> Corpus:
@@ -391,7 +394,7 @@ class Shakespeare(PartlyExchanged):
         """Return the dataset's folder, the files to read, and LEAF's test files if there are any."""
         folder = data_folder() / "shakespeare" / self.format
         files, tests = (
-            (sorted(folder.glob("*.txt")), []) if self.format == "plays" else find_leaf_files(folder)
+            (list_files(folder, "*.txt"), []) if self.format == "plays" else find_leaf_files(folder)
         )
         if not files:
             raise DataError(

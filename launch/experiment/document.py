@@ -24,7 +24,7 @@ from decentral.errors import (
     merge_arm_problems,
     suggest_choice,
 )
-from decentral.files.text import decode_text
+from decentral.files.text import BACKSLASH_ADVICE, decode_text
 from decentral.launch.experiment.limits import (
     MAX_DEPTH,
     MAX_FILE_BYTES,
@@ -470,6 +470,8 @@ def parse_config_text(label: str, path: Path, text: str) -> Table:
         if reason.startswith("Cannot"):  # tomllib's messages for a key that is defined twice
             problem += " (the key was already set earlier in the file)"
             advice = 'write it once, as in data = { name = "digits", partition = "iid" }'
+        elif reason.startswith(("Unescaped '\\'", "Invalid hex value", "Escaped character")):
+            advice = BACKSLASH_ADVICE
     except LimitError as error:
         problem, advice = str(error), "correct the file (docs/limits.md)"
     raise ConfigError(format_problem(label, path, problem, advice))

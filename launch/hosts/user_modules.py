@@ -146,7 +146,7 @@ def list_module_files(location: Path) -> list[str]:
     found = [location.name] if location.is_file() else []
     for folder, subfolders, names in os.walk(location):
         subfolders[:] = [name for name in subfolders if not name.startswith(".") and name != "__pycache__"]
-        relative = os.path.relpath(folder, location.parent)
+        relative = Path(folder).relative_to(location.parent).as_posix()
         found += [
             f"{relative}/{name}" for name in names if name[0] != "." and os.path.isfile(f"{folder}/{name}")
         ]
@@ -217,7 +217,7 @@ def find_changed_modules(manifest: Mapping[str, Any], user_modules: UserModules)
         for module in user_modules.modules
         if (recorded.get(module.name) or {}).get("hash") != module.digest
         # The copies in a run folder were checked when they were made importable, and may lack unused files.
-        and f"/{CODE_FOLDER}/" not in f"{module.root}/"
+        and f"/{CODE_FOLDER}/" not in f"{module.root.as_posix()}/"
     ]
 
 

@@ -14,6 +14,7 @@ import os
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,9 +23,11 @@ from decentral.errors import CheckpointError
 from decentral.files.atomic_write import make_write_error, sync_path, write_atomically
 from decentral.files.event_log import read_last_event
 from decentral.files.integrity import is_log_text
+from decentral.files.names import list_files
 from decentral.launch.experiment.schema import CheckpointSettings
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.node.timekeeper_protocol import Saved
+from decentral.system import retry_while_in_use
 
 INDEX_FILE = "checkpoint.json"
 FORMAT_VERSION = 4
@@ -104,18 +107,22 @@ class Checkpoint:
         checkpoints are deleted.
 
         Raises:
-            PreflightError: a log cannot be changed.
+            PreflightError: a log cannot be changed, or a newer checkpoint cannot be deleted.
         """
         for number in list_checkpoint_numbers(self.job):
             if number > self.number:
-                shutil.rmtree(checkpoint_folder(self.job, number))
+                folder = checkpoint_folder(self.job, number)
+                try:
+                    retry_while_in_use(partial(shutil.rmtree, folder))
+                except OSError as error:
+                    raise make_write_error(folder, error) from error
         for worker, _, log_bytes in self.workers:
             path = self.log(worker)
             try:
                 if path.exists() and path.stat().st_nlink > 1:  # hard-linked from another run folder
                     write_atomically(path, path.read_bytes()[:log_bytes], synced=True)
                 elif path.exists():
-                    os.truncate(path, log_bytes)
+                    retry_while_in_use(partial(os.truncate, path, log_bytes))
             except OSError as error:
                 raise make_write_error(path, error) from error
 
@@ -174,7 +181,7 @@ def load_checkpoint(job: JobFolder, number: int) -> Checkpoint:
 
 def list_checkpoint_numbers(job: JobFolder) -> list[int]:
     """Return the numbers of a job's checkpoint folders in ascending order, including incomplete ones."""
-    return sorted(int(path.name) for path in job.checkpoints.glob("[0-9]*"))
+    return sorted(int(path.name) for path in job.checkpoints.glob("[0-9]*") if path.name.isdecimal())
 
 
 def find_latest_checkpoint(job: JobFolder) -> tuple[Checkpoint | None, list[str]]:
@@ -210,7 +217,7 @@ def prune_checkpoints(job: JobFolder, nodes: int, *, transferred: bool = False) 
         number
         for number in list_checkpoint_numbers(job)
         if (checkpoint_folder(job, number) / INDEX_FILE).exists()
-        and len(list(checkpoint_folder(job, number).glob("*.ckpt"))) == nodes + 2
+        and len(list_files(checkpoint_folder(job, number), "*.ckpt")) == nodes + 2
     ]
     if len(complete) < NUM_KEPT:
         return

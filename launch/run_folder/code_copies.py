@@ -25,7 +25,8 @@ class OmittedFile(TypedDict):
         path: its absolute path during the run.
         reason: why it was not copied, such as ``it is large``.
         place: where the copied code expects it, relative to the copies. It is absent for an absolute path.
-        relative: its path relative to the working folder of the run. It is present together with ``place``.
+        relative: its path relative to the working folder of the run. It is present together with ``place``,
+            unless the working folder is on another drive.
         sha256: its checksum. It is absent for a folder, a large file or a secret.
     """
 

@@ -14,6 +14,7 @@ import numpy as np
 from decentral.errors import ConfigError
 from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage
+from decentral.files.names import list_files
 
 _WALL_CLOCK_FIELDS = {"wall_s", "cpu_s", "total_meta"}
 """The log fields that differ between two runs with the same results (docs/running.md)."""
@@ -116,7 +117,7 @@ def _read_jobs(run: Path) -> dict[str, _StoredJob]:
 
 def _compare_models(old: Path, new: Path) -> Iterator[str]:
     """Yield a sentence that says how much the final models in two job folders differ, if they do."""
-    paths = sorted(path for path in old.glob("models/*.npy") if (new / "models" / path.name).exists())
+    paths = [path for path in list_files(old / "models", "*.npy") if (new / "models" / path.name).exists()]
     absolute, relative = [], []
     for path in paths:
         one, other = np.load(path), np.load(new / "models" / path.name)
@@ -137,9 +138,13 @@ def _compare_models(old: Path, new: Path) -> Iterator[str]:
 
 def _compare_logs(old: Path, new: Path, *, same_version: bool) -> Iterator[str]:
     """Yield sentences that say which events and fields differ between the logs in two job folders."""
-    patterns = ("*.jsonl", "nodes/*.jsonl")
     names = sorted(
-        {path.relative_to(job) for job in (old, new) for each in patterns for path in job.glob(each)}
+        {
+            path.relative_to(job).as_posix()
+            for job in (old, new)
+            for folder in (job, job / "nodes")
+            for path in list_files(folder, "*.jsonl")
+        }
     )
     changes: dict[str, float] = {}  # the largest difference in each field, or 0 if it is not a number
     counts = []

@@ -19,12 +19,21 @@ from pathlib import Path
 from typing import Any
 
 from decentral.errors import PreflightError
-from decentral.files.atomic_write import make_synced_folder, make_write_error, sync_path, write_atomically
-from decentral.system import lock_file
+from decentral.files.atomic_write import (
+    describe_long_path,
+    make_synced_folder,
+    make_write_error,
+    sync_path,
+    write_atomically,
+)
+from decentral.files.names import make_portable_name
+from decentral.system import CAN_MOVE_OPEN_FILES, lock_file
 
 CHECKPOINTS = "checkpoints"
 TUNING = "tuning"
 """The subfolder of a run folder that holds the hyperparameter tuning. It is a run folder itself."""
+_LONGEST_PATH_IN_JOB = len("/checkpoints/123456/.checkpoint.json.1234567890")
+"""The length of the longest path below a job folder, which is the temporary file of a checkpoint's index."""
 
 
 @dataclass(frozen=True)
@@ -92,7 +101,18 @@ class RunFolder:
     path: Path
 
     def job(self, slug: str, seed: int) -> JobFolder:
-        return JobFolder(self.path / slug / f"seed-{seed}")
+        """Return the folder of the job with ``seed`` of the arm whose folder name is ``slug``.
+
+        Raises:
+            PreflightError: the paths of the job's files would be too long for this system.
+        """
+        name = make_portable_name(slug)
+        if name != slug and self.path.is_dir() and slug in os.listdir(self.path):
+            name = slug  # an earlier release has created the run folder
+        path = self.path / name / f"seed-{seed}"
+        if problem := describe_long_path(len(str(path)) + _LONGEST_PATH_IN_JOB):
+            raise PreflightError(f"cannot write {path}: {problem}")
+        return JobFolder(path)
 
     def write_text(self, name: str, text: str, *, synced: bool = True) -> None:
         """Write a text file atomically. With ``synced``, also flush it to disk to survive a power cut.
@@ -128,7 +148,7 @@ def _sanitize_name(name: str) -> str:
     plain = re.sub(r"[^\w.-]+", "-", name).strip("-.") or "run"
     while len(plain.encode()) > _MAX_NAME_BYTES:
         plain = plain[:-1]
-    return plain
+    return make_portable_name(f"{plain}-")[:-1]  # the timestamp follows after a hyphen
 
 
 def create_run_folder(out: Path, name: str) -> RunFolder:
@@ -242,11 +262,14 @@ class PrivateFolder:
         for folder in parent.glob(f"{prefix}{host}-*"):
             _remove_abandoned(folder)
         # Lock the folder under a hidden name first, so that no other process mistakes it for abandoned.
-        hidden = Path(tempfile.mkdtemp(prefix=f".{prefix}{host}-", dir=parent))
+        # Windows cannot rename a folder with an open file, so ``_remove_abandoned`` spares new folders there.
+        dot = "." if CAN_MOVE_OPEN_FILES else ""
+        self.path = Path(tempfile.mkdtemp(prefix=f"{dot}{prefix}{host}-", dir=parent))
         # The lock belongs to the open file, not to the process, so forked workers keep it.
-        self._lock = os.open(hidden / _PRIVATE_LOCK_FILE, os.O_CREAT | os.O_RDWR, 0o600)
+        self._lock = os.open(self.path / _PRIVATE_LOCK_FILE, os.O_CREAT | os.O_RDWR, 0o600)
         lock_file(self._lock)
-        self.path = hidden.rename(hidden.with_name(hidden.name[1:]))
+        if dot:
+            self.path = self.path.rename(self.path.with_name(self.path.name[1:]))
 
     def remove(self) -> None:
         """Delete the folder and its contents. Calling this method twice is safe."""
@@ -254,8 +277,12 @@ class PrivateFolder:
             shutil.rmtree(self.path, ignore_errors=True)
             os.close(self._lock)
             self._lock = -1
+            if not CAN_MOVE_OPEN_FILES:  # the lock file was still open
+                shutil.rmtree(self.path, ignore_errors=True)
 
 
+_NEW_FOLDER_S = 60.0
+"""The age in seconds up to which the creator of a temporary folder may still be about to lock it."""
 _PRIVATE_LOCK_FILE = ".lock"
 
 
@@ -265,6 +292,8 @@ def _remove_abandoned(folder: Path) -> None:
     The folder is kept if a running process still holds its lock, or if it belongs to another user.
     """
     try:
+        if not CAN_MOVE_OPEN_FILES and time.time() - folder.stat().st_mtime < _NEW_FOLDER_S:
+            return
         lock = os.open(folder / _PRIVATE_LOCK_FILE, os.O_RDWR)
         try:
             lock_file(lock, wait=False)

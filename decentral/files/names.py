@@ -1,0 +1,31 @@
+"""List and name files in a way that gives the same result on Linux, macOS and Windows."""
+
+from __future__ import annotations
+
+import re
+from fnmatch import fnmatchcase
+from operator import attrgetter
+from pathlib import Path
+
+_DEVICE_NAME = re.compile(r"^(con|prn|aux|nul|(com|lpt)[0-9¹²³])(?=\.|$)", re.IGNORECASE)
+_FORBIDDEN_CHARACTER = re.compile(r'[<>:"/\\|?*\x00-\x1f]|[. ]$')
+
+
+def list_files(folder: Path, pattern: str) -> list[Path]:
+    """Return the entries of ``folder`` whose names match ``pattern``, such as ``*.txt``, sorted by name.
+
+    Use this function instead of ``sorted(folder.glob(pattern))``, which ignores case on Windows and so gives
+    another order. It also skips the files ``._NAME``, in which macOS stores the metadata of a file ``NAME``
+    in archives and on foreign disks.
+    """
+    paths = (path for path in folder.glob(pattern) if not path.name.startswith("._"))
+    return sorted((path for path in paths if fnmatchcase(path.name, pattern)), key=attrgetter("name"))
+
+
+def make_portable_name(name: str) -> str:
+    """Return the file name ``name``, changed if necessary so that Windows can store it too.
+
+    Windows forbids some characters, which become hyphens. It also reserves names such as ``aux`` and
+    ``nul.txt`` for devices. These become ``aux~dir`` and ``nul~dir.txt``.
+    """
+    return _DEVICE_NAME.sub(r"\1~dir", _FORBIDDEN_CHARACTER.sub("-", name))
