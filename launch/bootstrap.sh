@@ -5,8 +5,10 @@
 # pip uses your own configuration: PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS and pip.conf all apply.
 # On Linux, the default package index serves torch's CUDA build, which is several GB larger than the CPU build.
 # If you have no GPU, you can point PIP_EXTRA_INDEX_URL at an index with CPU builds before the first use.
+#
+# These scripts must work with what macOS ships: bash 3.2 and the BSD tools, without flock and sha256sum.
 
-bootstrap_root=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd -P)
+bootstrap_root=$(CDPATH='' cd -P -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd -P)
 bootstrap_venv="$bootstrap_root/.venv"
 bootstrap_stamp="$bootstrap_venv/decentral.stamp"
 bootstrap_log="$bootstrap_root/.venv.log"
@@ -14,12 +16,13 @@ bootstrap_log="$bootstrap_root/.venv.log"
 say() { printf '%s: %s\n' "${0##*/}" "$*" >&2; }
 refuse() { say "$*" && exit 3; }
 version_of() { { "$1" --version 2>&1 || true; } | { read -r _ version && printf '%s' "$version"; } }
+checksums() { if command -v sha256sum >/dev/null; then sha256sum "$@"; else shasum -a 256 "$@"; fi; }
 
 # wanted_stamp VERSION: print the stamp file of an up-to-date .venv, without its last line, which names the extra.
 # The stamp includes the path, because a virtual environment breaks when it is moved.
 wanted_stamp() {
     printf 'python %s\nroot %s\n%s\n' "$1" "$bootstrap_root" \
-        "$(cd -- "$bootstrap_root" && sha256sum setup.cfg pyproject.toml constraints.txt)"
+        "$(cd -- "$bootstrap_root" && checksums setup.cfg pyproject.toml constraints.txt)"
 }
 
 # is_ready EXTRA: succeed if .venv is complete and matches the requirement files, this path and this Python.
@@ -32,15 +35,26 @@ is_ready() {
 
 # find_python: set bootstrap_python to an interpreter that can create a virtual environment.
 find_python() {
-    local candidates=(python3.13 python3.12 python3.11 python3)
+    local candidates=(python3.13 python3.12 python3.11 python3 python3.14) intel=''
     [[ ${PYTHON:-} ]] && candidates=("$PYTHON")
     for bootstrap_python in "${candidates[@]}"; do
         [[ $(version_of "$bootstrap_python") == 3.1[1-9].* ]] || continue
-        "$bootstrap_python" -I -c 'import ensurepip, venv' 2>/dev/null && return
+        if [[ $("$bootstrap_python" -I -c 'import os; print(*os.uname()[::4])') == "Darwin x86_64" ]]; then
+            intel=$bootstrap_python
+        elif "$bootstrap_python" -I -c 'import ensurepip, venv' 2>/dev/null; then
+            return
+        fi
     done
+    [[ -z $intel ]] ||
+        refuse "$intel is a Python for Intel Macs, for which pip has no PyTorch 2.3 or newer. On Apple silicon, install" \
+            "a Python for arm64 and set PYTHON=... On an Intel Mac, see \"Intel Macs\" in docs/get-started.md."
     refuse "decentral needs Python 3.11 or newer with venv and pip; ${candidates[*]}: none of these qualifies; install it" \
-        "(Debian, Ubuntu: apt install python3-venv) or set PYTHON=..."
+        "(Debian, Ubuntu: apt install python3-venv; macOS: brew install python@3.13, or the installer from python.org)" \
+        "or set PYTHON=..."
 }
+
+# lock FLAGS: lock file descriptor 9. The lock belongs to the open file, so it outlasts the Python that takes it.
+lock() { "$bootstrap_python" -I -c "from fcntl import *; flock(9, $1)"; }
 
 # logged COMMAND...: run COMMAND with its output in the log. If it fails, print the end of the log and exit.
 logged() {
@@ -53,10 +67,16 @@ logged() {
 ensure_venv() {
     local extra=${1:-} made_for='' wanted
     is_ready "$extra" && return
-    exec 9>"$bootstrap_root/.venv.lock"
-    flock --nonblock 9 || { say "waiting for another set-up of $bootstrap_venv" && flock 9; }
-    is_ready "$extra" && exec 9>&- && return
+    case $OSTYPE in
+        msys* | cygwin*) refuse "this script needs Linux or macOS; on Windows, install with pip (docs/get-started.md)" ;;
+    esac
     find_python
+    exec 9>"$bootstrap_root/.venv.lock"
+    if ! lock 'LOCK_EX | LOCK_NB' 2>/dev/null; then
+        say "waiting for another set-up of $bootstrap_venv"
+        lock LOCK_EX || refuse "could not lock $bootstrap_root/.venv.lock; use a file system that supports locks"
+    fi
+    is_ready "$extra" && exec 9>&- && return
     if [[ -r $bootstrap_stamp ]]; then
         made_for=$(head -n 2 -- "$bootstrap_stamp")
     elif [[ -d $bootstrap_venv && $(ls -A -- "$bootstrap_venv") ]]; then
@@ -71,11 +91,11 @@ ensure_venv() {
         logged "$bootstrap_python" -I -m venv -- "$bootstrap_venv"
     fi
     say "installing the packages of constraints.txt (minutes the first time; log: $bootstrap_log)"
-    cd -- "$bootstrap_root"
+    cd -- "$bootstrap_root" || exit
     # pip inherits the lock. If only this script is killed, the next call still waits for pip to finish.
     PIP_DISABLE_PIP_VERSION_CHECK=1 logged "$bootstrap_venv/bin/python" -I -m pip install --no-input \
         --constraint constraints.txt --editable ".${extra:+[$extra]}"
-    cd -- "$OLDPWD"
+    cd -- "$OLDPWD" || exit
     printf '%s\nextra %s\n' "$wanted" "${extra:-none}" >"$bootstrap_stamp"
     exec 9>&-
     say "ready"

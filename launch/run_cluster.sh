@@ -17,8 +17,13 @@
 # 5 interrupted, 6 a real-time run could not keep pace (--strict).
 set -euo pipefail
 
+# Follow symbolic links to this script. `readlink -f` would do that, but older versions of macOS lack it.
+script=${BASH_SOURCE[0]}
+while target=$(readlink -- "$script"); do
+    [[ $target == /* ]] && script=$target || script=$(dirname -- "$script")/$target
+done
 # shellcheck source=launch/bootstrap.sh
-source "$(dirname -- "$(readlink -f -- "${BASH_SOURCE[0]}")")/bootstrap.sh"
+source "$(dirname -- "$script")/bootstrap.sh"
 
 ensure_venv
 

@@ -7,10 +7,16 @@
 #   tests/run.sh ARGUMENTS ...    the linters, then pytest with these arguments, such as -k name
 #
 # Tests that need a dataset look for it in the folder DECENTRAL_DATA, and are skipped if it is not there.
+# On macOS, the tests that need Linux are skipped.
 set -euo pipefail
 
+# Follow symbolic links to this script. `readlink -f` would do that, but older versions of macOS lack it.
+script=${BASH_SOURCE[0]}
+while target=$(readlink -- "$script"); do
+    [[ $target == /* ]] && script=$target || script=$(dirname -- "$script")/$target
+done
 # shellcheck source=launch/bootstrap.sh
-source "$(dirname -- "$(readlink -f -- "${BASH_SOURCE[0]}")")/../launch/bootstrap.sh"
+source "$(dirname -- "$script")/../launch/bootstrap.sh"
 
 ensure_venv dev
 cd -- "$bootstrap_root"
@@ -32,7 +38,7 @@ check_types_and_docs() {
     NO_MKDOCS_2_WARNING=1 check mkdocs build --strict --quiet --site-dir build/site
 }
 
-suites=(tests/unit tests/conformance tests/differential tests/e2e)
+suites=(tests/unit tests/conformance tests/differential tests/e2e tests/platforms)
 parallel=(-n logical --maxprocesses 8 --dist worksteal)
 case "$*" in
     "")

@@ -1,14 +1,17 @@
 """run_cluster.sh and tests/run.sh set up their own virtual environment.
 
-The tests replace Python with a stub that records its calls.
+The tests replace Python with a stub that records its calls. The PATH has only commands that macOS ships. To
+test another version of bash, put it first on your own PATH.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,9 +24,17 @@ RUN, CHECK = "launch/run_cluster.sh", "tests/run.sh"
 SCRIPTS = ("launch/bootstrap.sh", RUN, CHECK, ".ci/run")
 FILES = ("setup.cfg", "pyproject.toml", "constraints.txt", *SCRIPTS)
 TOOLS = (
-    *("bash", "env", "dirname", "readlink", "sha256sum", "flock", "id", "ls", "find", "mkdir"),
+    *("bash", "env", "dirname", "id", "ls", "find", "mkdir"),
     *("touch", "mv", "rm", "cp", "cat", "chmod", "tail", "head", "printf"),
 )
+# Before macOS 12.3, readlink had no option -f.
+READLINK = f"""#!/bin/sh
+[ "$1" = -- ] && exec {shutil.which("readlink")} "$@"
+"""
+# A minimal Linux lacks shasum.
+SHASUM = f"""#!/bin/sh
+[ "$1 $2" = "-a 256" ] && shift 2 && exec {shutil.which("sha256sum")} "$@"
+"""
 
 PYTHON = r"""#!/usr/bin/env bash
 set -eu
@@ -31,6 +42,8 @@ note() { printf '%s\n' "$*" >>"$NOTES"; }
 case "$*" in
     --version) echo "Python @VERSION@" ;;
     "-I -c import ensurepip, venv") exit @NO_VENV@ ;;
+    "-I -c import os; print(*os.uname()[::4])") echo "@MACHINE@" ;;
+    "-I -c from fcntl import "*) exec "$REAL_PYTHON" -S "$@" ;;
     "-I -m venv -- "*)
         note venv
         mkdir -p "$5/bin"
@@ -63,21 +76,31 @@ class Checkout:
         self.bin.mkdir()
         for name in TOOLS:
             (self.bin / name).symlink_to(shutil.which(name) or "missing on this machine")
-        (self.bin / "tool").write_text(TOOL)
-        (self.bin / "tool").chmod(0o755)
+        self.add_program("tool", TOOL)
+        self.add_program("readlink", READLINK)
+        if shasum := shutil.which("shasum"):
+            (self.bin / "shasum").symlink_to(shasum)
+        else:
+            self.add_program("shasum", SHASUM)
         for name in FILES:
             (self.root / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(ROOT / name, self.root / name)
 
-    def python(self, name: str, version: str, *, venv: bool = True) -> str:
-        """Install a stub of Python ``version`` as ``name`` on the PATH, and return its path."""
+    def add_program(self, name: str, text: str) -> str:
+        """Put the script ``text`` on the PATH as ``name``, and return its path."""
         path = self.bin / name
-        path.write_text(PYTHON.replace("@VERSION@", version).replace("@NO_VENV@", "0" if venv else "1"))
+        path.write_text(text)
         path.chmod(0o755)
         return str(path)
 
+    def python(self, name: str, version: str, *, venv: bool = True, machine: str = "Darwin arm64") -> str:
+        """Install a stub of Python ``version`` as ``name`` on the PATH, and return its path."""
+        text = PYTHON.replace("@VERSION@", version).replace("@NO_VENV@", "0" if venv else "1")
+        return self.add_program(name, text.replace("@MACHINE@", machine))
+
     def start(self, script: str, *arguments: str, cwd: Path | None = None, **extra: str) -> Any:
         inherited = {name: os.environ[name] for name in ("TMPDIR", "HOME", "DECENTRAL_TEST_SESSION")}
+        inherited["REAL_PYTHON"] = sys.executable
         return subprocess.Popen(
             [self.root / script, *arguments],
             cwd=cwd or self.root.parent,
@@ -128,6 +151,52 @@ def test_script_selects_a_suitable_python(bare: Checkout) -> None:
     code, _, stderr = bare.run(RUN)
     assert code == 0
     assert "with Python 3.11.9" in stderr
+
+
+def test_python_that_macos_ships_is_too_old(bare: Checkout) -> None:
+    bare.python("python3", "3.9.6")
+    code, _, stderr = bare.run(RUN)
+    assert code == 3
+    assert "brew install python@3.13" in stderr
+    bare.python("python3.14", "3.14.0")
+    assert "with Python 3.14.0" in bare.run(RUN)[2]
+
+
+def test_python_for_intel_macs_is_refused_or_passed_over(bare: Checkout) -> None:
+    bare.python("python3.13", "3.13.0", machine="Darwin x86_64")
+    code, _, stderr = bare.run(RUN)
+    assert code == 3
+    assert "python3.13 is a Python for Intel Macs" in stderr
+    assert bare.pop_calls() == []
+    bare.python("python3.12", "3.12.4")
+    assert "with Python 3.12.4" in bare.run(RUN)[2]
+
+
+def test_git_bash_on_windows_is_sent_to_pip(checkout: Checkout) -> None:
+    code, _, stderr = checkout.run(RUN, OSTYPE="msys")
+    assert code == 3
+    assert "on Windows, install with pip" in stderr
+
+
+@pytest.mark.parametrize("script", [RUN, CHECK])
+def test_script_finds_its_checkout_through_links(checkout: Checkout, tmp_path: Path, script: str) -> None:
+    (tmp_path / "some links").mkdir()
+    (tmp_path / "folder").symlink_to((checkout.root / script).parent)
+    (tmp_path / "some links" / "relative").symlink_to(f"../folder/{Path(script).name}")
+    (tmp_path / "absolute").symlink_to(tmp_path / "some links" / "relative")
+    assert checkout.run(str(tmp_path / "absolute"))[0] == 0
+    assert f"root {checkout.root}\n" in (checkout.root / ".venv" / "decentral.stamp").read_text()
+
+
+@pytest.mark.parametrize("command", ["shasum", pytest.param("sha256sum", marks=pytest.mark.linux)])
+def test_environment_of_an_earlier_version_stays_valid(checkout: Checkout, command: str) -> None:
+    if command == "sha256sum":
+        (checkout.bin / "shasum").unlink()
+        (checkout.bin / command).symlink_to(str(shutil.which(command)))
+    assert checkout.run(RUN)[0] == 0
+    sums = [f"{hashlib.sha256((ROOT / name).read_bytes()).hexdigest()}  {name}" for name in FILES[:3]]
+    stamp = (checkout.root / ".venv" / "decentral.stamp").read_text()
+    assert stamp.splitlines() == ["python 3.11.9", f"root {checkout.root}", *sums, "extra none"]
 
 
 def test_setup_runs_only_on_first_use_from_any_directory(checkout: Checkout, tmp_path: Path) -> None:
@@ -250,6 +319,7 @@ def test_checks_come_before_tests(
     assert checkout.run(CHECK, *arguments)[0] == 0
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("chosen", [None, "/chosen"])
 def test_ci_names_the_data_beside_the_checkout(checkout: Checkout, chosen: str | None) -> None:
     beside = checkout.root.parent / "shared" / "data"
