@@ -1,10 +1,14 @@
-"""Set-up shared by all tests: a private temporary folder, Hypothesis profiles, datasets and a leak check."""
+"""Set-up shared by all tests: a private temporary folder, Hypothesis profiles, datasets and a leak check.
+
+On macOS and Windows, this file also skips the tests that cannot run there (see tests/support/systems.py).
+"""
 
 from __future__ import annotations
 
 import gc
 import os
 import shutil
+import stat
 import tempfile
 import time
 import uuid
@@ -21,6 +25,7 @@ pytest.register_assert_rewrite("tests.support")
 
 from tests.lab.fixtures import lab3, lab10, slurm3, ten_hosts, three_hosts, three_nodes  # noqa: E402
 from tests.lab.lab import belongs_to_running_lab  # noqa: E402
+from tests.support import systems  # noqa: E402
 from tests.support.paths import ROOT  # noqa: E402
 
 # Make the fixtures for emulated hosts available to every test (see tests/lab/README.md).
@@ -51,7 +56,9 @@ settings.load_profile("quick")
 @pytest.hookimpl(trylast=True)  # Temporary folders of plugins, such as coverage data, must outlive ours.
 def pytest_configure(config: pytest.Config) -> None:
     """Give the session its own temporary folder, so that other programs' files do not count as leaks."""
-    os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", tempfile.gettempdir())
+    # The default folder of macOS has a long path, which also contains a symbolic link.
+    default = "/tmp" if systems.SYSTEM_NAME == "macOS" else tempfile.gettempdir()
+    os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", os.path.realpath(default))
     os.environ[SESSION_VARIABLE] = uuid.uuid4().hex
     # Let subprocesses import the custom components that are defined in tests/.
     root = str(ROOT)
@@ -62,9 +69,30 @@ def pytest_configure(config: pytest.Config) -> None:
     )
 
 
+def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> pytest.File | None:
+    """Skip a test file that cannot run on this system."""
+    if systems.find_reason_to_skip_file(module_path):
+        return systems.SkippedFile.from_parent(parent, path=module_path)
+    return None
+
+
+@pytest.fixture(scope="session", autouse=True)
+def processes_need_linux() -> Iterator[None]:
+    """Outside Linux, skip a test as soon as it asks for a process per node."""
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        if not systems.IS_LINUX:
+            systems.skip_on_cluster_executor(monkeypatch)
+        yield
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark all cases of a ``slow_repeats`` test as ``slow``, except the first that CI runs."""
+    """Mark all cases of a ``slow_repeats`` test as ``slow``, except the first that CI runs.
+
+    Outside Linux, also skip the tests that need Linux.
+    """
+    if not systems.IS_LINUX:
+        systems.skip_linux_tests(items)
     seen = set()
     for item in items:
         if item.get_closest_marker("slow_repeats") and not item.get_closest_marker("exhaustive"):
@@ -92,7 +120,7 @@ class ResourceSnapshot:
         """Take a snapshot of the current resources."""
         temporary = tempfile.gettempdir()
         return cls(
-            processes=frozenset(int(name) for name in os.listdir("/proc") if name.isdecimal()),
+            processes=frozenset(psutil.pids()),
             descriptors=frozenset(_list_descriptors(temporary)),
             files=frozenset(
                 name for name in os.listdir(temporary) if not name.startswith(PERSISTENT_PREFIXES)
@@ -114,7 +142,11 @@ def _list_descriptors(temporary: str) -> Iterator[tuple[int, str]]:
     """Yield the number and target of each open file descriptor that a test could have leaked.
 
     These are sockets, pipes, anonymous descriptors such as eventfds, and files in temporary or run folders.
+    On macOS, only sockets and pipes are listed. Windows has no list of descriptors.
     """
+    if not systems.IS_LINUX:
+        yield from () if systems.IS_WINDOWS else _list_sockets_and_pipes()
+        return
     folders = (f"{temporary}/", f"{RUNS}/", os.environ["PYTEST_DEBUG_TEMPROOT"].rstrip("/") + "/pytest-")
     for name in os.listdir("/proc/self/fd"):
         try:
@@ -123,6 +155,17 @@ def _list_descriptors(temporary: str) -> Iterator[tuple[int, str]]:
             continue
         if target.startswith(("socket:", "pipe:", "anon_inode:", *folders)):
             yield int(name), target
+
+
+def _list_sockets_and_pipes() -> Iterator[tuple[int, str]]:
+    """Yield the number and a description of each open socket and pipe, without using ``/proc``."""
+    for fd in map(int, os.listdir("/dev/fd")):
+        try:
+            status = os.fstat(fd)
+        except OSError:  # the descriptor that listdir used is already closed
+            continue
+        if kind := {stat.S_IFSOCK: "socket", stat.S_IFIFO: "pipe"}.get(stat.S_IFMT(status.st_mode)):
+            yield fd, f"{kind}:[{status.st_ino}]"
 
 
 def _describe_test_process(pid: int) -> str | None:
