@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -27,6 +28,11 @@ NS_PER_S = 1_000_000_000
 """Nanoseconds per second. Times are integer nanoseconds, so that equal instants compare equal."""
 INFINITE_NS = 1 << 62
 """A time that is later than any event, and stands for "never"."""
+
+# A clone on Windows lacks the symbolic links to launch/, nodes/, results/ and topologies/. Python then finds
+# these subpackages in the root folder of the checkout.
+if not os.path.isdir(os.path.join(__path__[0], "launch")):
+    __path__.append(os.path.dirname(__path__[0]))
 
 aliases.install()
 

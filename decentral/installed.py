@@ -9,7 +9,13 @@ from functools import cache
 from pathlib import Path
 
 PACKAGE = Path(__file__).parent
-CHECKOUT = PACKAGE.resolve().parent if (PACKAGE / "launch").is_symlink() else None
+LACKS_LINKS = not (PACKAGE / "launch").is_dir()
+"""Whether decentral runs from a checkout without symbolic links, which is what Git creates on Windows."""
+LINKED_PARENT = PACKAGE.parent if LACKS_LINKS else PACKAGE
+"""The folder in which Python finds ``docs``, ``launch``, ``nodes``, ``results`` and ``topologies``."""
+OWN_FOLDERS = (PACKAGE, *(LINKED_PARENT / name for name in ("launch", "nodes", "results", "topologies")))
+"""The folders that contain the code of decentral."""
+CHECKOUT = PACKAGE.resolve().parent if LACKS_LINKS or (PACKAGE / "launch").is_symlink() else None
 """The root folder of the source checkout, or None if decentral runs from an installed copy."""
 RUNS = (CHECKOUT or Path()) / "results" / "runs"
 """The default parent of run folders: ``results/runs`` in the checkout, or else in the current folder."""
@@ -17,7 +23,12 @@ RUNS = (CHECKOUT or Path()) / "results" / "runs"
 
 def docs_page_path(name: str) -> str:
     """Return the path of the documentation page ``name`` on this machine."""
-    return str(PACKAGE / "docs" / name)
+    return str(LINKED_PARENT / "docs" / name)
+
+
+def is_own_file(file: str | Path) -> bool:
+    """Return whether ``file``, such as a module's ``__file__``, belongs to decentral itself."""
+    return any(map(Path(file).is_relative_to, OWN_FOLDERS))
 
 
 _STANDARD_LIBRARY = Path(os.path.realpath(os.__file__)).parent

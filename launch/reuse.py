@@ -21,14 +21,14 @@ from typing import Any, NamedTuple
 
 from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage, sync_job
-from decentral.installed import PACKAGE, recorded_files
+from decentral.installed import LACKS_LINKS, PACKAGE, recorded_files
 from decentral.launch.content_digest import UnreadableError, content_digest
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.imports import parse_imports
 from decentral.launch.hosts.probe import hash_files, software_versions
 from decentral.launch.hosts.software import list_agent_files
-from decentral.launch.hosts.user_modules import Module, locate_module, named_modules
+from decentral.launch.hosts.user_modules import Module, list_module_files, locate_module, named_modules
 from decentral.launch.run_folder.folder import CHECKPOINTS, LOCK_FILE, TUNING
 from decentral.launch.run_folder.input_files import read_input_files, replace_arm_paths
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest
@@ -189,8 +189,10 @@ def hash_code(arm: Arm) -> str:
     ]
     pending = [*(cls.__module__ for cls in classes), *named_modules([arm])]
     excluded_folders = tuple(f"{package.replace('.', '/')}/" for package in _HASHED_PER_MODULE)
-    files = [file for file in list_agent_files(PACKAGE.parent) if file.endswith(".py")]
-    core_files = [file for file in files if not file.startswith(excluded_folders)]
+    files = list_agent_files(PACKAGE.parent)
+    if LACKS_LINKS:
+        files += list_module_files(PACKAGE.parent / "launch")
+    core_files = [file for file in files if file.endswith(".py") and not file.startswith(excluded_folders)]
     digests: dict[str, str | None] = {"decentral": hash_files({str(PACKAGE.parent): core_files})}
     while pending:
         name = pending.pop()

@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 gc.disable()  # imported objects stay alive anyway, and scanning them adds a tenth to the import time
-sys.path.insert(0, str(Path(__file__).parents[3]))
+above = Path(__file__).parents[2]  # the package, or the root folder of a checkout without symbolic links
+sys.path.insert(0, str(above.parent if (above / "__init__.py").exists() else above))
 import decentral  # noqa: E402, F401  # from now on, submodules are found through the package
 
 del sys.path[0]

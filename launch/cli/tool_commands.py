@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from decentral.errors import ConfigError
-from decentral.installed import PACKAGE, RUNS
+from decentral.installed import LINKED_PARENT, RUNS
 from decentral.launch.cli.options import OutOption, RequiredRunArgument, with_run_options
 from decentral.launch.cli.output import handle_errors, print_table, show_summary
 
@@ -25,7 +25,7 @@ def list_() -> None:
             typer.echo(f"  {name:{width}}  {description}".rstrip())
     typer.echo(
         "\nUse decentral help NAME to see the settings of an algorithm, topology, network, task or "
-        f"partition.\nUse decentral runs to list your runs. The docs/ folder is in {PACKAGE}"
+        f"partition.\nUse decentral runs to list your runs. The docs/ folder is in {LINKED_PARENT}"
     )
 
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from decentral.data.storage import cache_folder, data_folder
 from decentral.errors import ConfigError, PreflightError
-from decentral.installed import PACKAGE, is_installed
+from decentral.installed import OWN_FOLDERS, is_installed
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.imports import find_user_locations, module_variables, search_order
 from decentral.launch.hosts.opened_files import OpenedFile, list_opened_files
@@ -282,7 +282,7 @@ def _describe_omitted(path: Path, reason: str, base: Path | None = None) -> Omit
 
 def _is_provided(path: Path) -> bool:
     """Return whether ``path`` belongs to the system, a package, decentral, or its datasets and cache."""
-    folders = [PACKAGE, *map(Path, _SYSTEM_FOLDERS)]
+    folders = [*OWN_FOLDERS, *map(Path, _SYSTEM_FOLDERS)]
     with suppress(PreflightError):
         folders += [data_folder(), cache_folder()]
     return any(path.is_relative_to(os.path.abspath(folder)) for folder in folders) or is_installed(path)

@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from pathlib import Path
 from typing import IO, Any, BinaryIO
 
-from decentral.installed import PACKAGE
+from decentral.installed import LINKED_PARENT
 from decentral.launch.hosts import probe
 from decentral.launch.hosts.hosts import Host, HostKind
 from decentral.launch.hosts.probe import absolute_path
@@ -149,7 +149,8 @@ class LocalStarter:
         receives the standard error of the agent, and of ssh or srun. It must be a file on disk, not a pipe.
         """
         variables = os.environ | self.agent_environment(host)
-        return spawn([sys.executable, "-P", str(PACKAGE.parent / AGENT)], stderr=log, env=variables)
+        program = LINKED_PARENT / AGENT.removeprefix("decentral/")
+        return spawn([sys.executable, "-P", str(program)], stderr=log, env=variables)
 
     def agent_environment(self, host: Host) -> dict[str, str]:
         """Return the extra environment variables for the process that runs the nodes of ``host``."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from decentral.errors import ConfigError, DecentralError, RunFailed
-from decentral.installed import PACKAGE, is_installed
+from decentral.installed import is_installed, is_own_file
 from decentral.training.losses_and_metrics import MetricFunction
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def explain_user_errors(problem: str, advice: str) -> Iterator[None]:
         frames = [
             frame
             for frame in traceback.extract_tb(error.__traceback__)
-            if not Path(frame.filename).is_relative_to(PACKAGE) and not is_installed(frame.filename)
+            if not is_own_file(frame.filename) and not is_installed(frame.filename)
         ]
         location = f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""
         cause = f"{type(error).__name__}: {error}".partition("\n")[0]

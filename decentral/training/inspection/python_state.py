@@ -18,14 +18,13 @@ from dataclasses import is_dataclass
 from functools import lru_cache, partial
 from io import IOBase
 from operator import is_, length_hint
-from pathlib import Path
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 
-from decentral.installed import PACKAGE, is_installed
+from decentral.installed import is_installed, is_own_file
 from decentral.training.inspection.tracing import Storage, storage_of
 from decentral.training.user_generators import (
     Generator,
@@ -432,7 +431,7 @@ def _names_in(code: CodeType, *instructions: str) -> list[str]:
 
 
 def _is_users_file(file: str | None) -> bool:
-    return file is not None and not is_installed(file) and not Path(file).is_relative_to(PACKAGE)
+    return file is not None and not is_installed(file) and not is_own_file(file)
 
 
 def _is_users_class(value_type: type) -> bool:

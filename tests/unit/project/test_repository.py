@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from decentral.installed import LINKED_PARENT
 from tests.support.paths import ROOT
 
 LINKED_FOLDERS = ("nodes", "topologies", "launch", "results")
@@ -68,12 +69,12 @@ def requirement_names(requirements: str) -> set[str]:
 
 
 def test_packages_are_listed() -> None:
-    listed = set(configuration()["options"]["packages"].split())
+    listed = set(configuration()["options"]["packages"].split()) - {"decentral.docs"}
     places = {path.parent.relative_to(ROOT).parts for path in SOURCES}
     assert {
         ".".join(place if place[0] == "decentral" else ("decentral", *place)) for place in places
     } == listed
-    assert all((ROOT / "decentral" / folder).samefile(ROOT / folder) for folder in LINKED_FOLDERS)
+    assert all((LINKED_PARENT / folder).samefile(ROOT / folder) for folder in LINKED_FOLDERS)
 
 
 @pytest.mark.slow
@@ -145,8 +146,7 @@ def test_code_uses_nothing_that_conda_python_lacks() -> None:
 
 
 LEAKY_TESTS = """
-import socket, subprocess, tempfile
-from pathlib import Path
+import psutil, socket, subprocess, tempfile
 kept = []
 
 def test_clean(tmp_path):
@@ -166,7 +166,7 @@ def test_temporary_file():
 def test_orphan():
     words = "sleep 5 >/dev/null 2>&1 </dev/null & echo $!"
     orphan = subprocess.run(["sh", "-c", words], check=True, capture_output=True, text=True).stdout.strip()
-    while not Path(f"/proc/{orphan}/cmdline").read_bytes().startswith(b"sleep"):
+    while psutil.Process(int(orphan)).cmdline()[:1] != ["sleep"]:
         pass  # in the middle of exec a process shows no environment, by which it is known
 """
 

@@ -1,0 +1,158 @@
+"""decentral builds and runs from a checkout without symbolic links.
+
+Git on Windows, and most programs that unpack a ZIP file, replace each link with a text file that names the
+target.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+
+LINKS = ("docs", "launch", "nodes", "results", "topologies")
+ROOT_FILES = ("setup.py", "setup.cfg", "pyproject.toml", "README.md", "LICENSE")
+EXPERIMENT = """
+name = "tiny"
+nodes = 4
+seeds = [1]
+algorithm = "dpsgd"
+topology = "ring"
+data = "quadratic"
+train = { lr = 0.05, batch = 2, local_steps = 2 }
+run = { max_rounds = 2, test_after = 1 }
+"""
+
+
+def copy_checkout(root: Path, *, links: bool) -> Path:
+    """Copy the files that the package is built from to ``root``, and return ``root``."""
+    generated = ("__pycache__", "runs", "commit.json")
+    shutil.copytree(ROOT / "decentral", root / "decentral", ignore=shutil.ignore_patterns(*generated, *LINKS))
+    for name in LINKS:
+        shutil.copytree(ROOT / name, root / name, ignore=shutil.ignore_patterns(*generated))
+        if links:
+            (root / "decentral" / name).symlink_to(f"../{name}")
+        else:
+            (root / "decentral" / name).write_text(f"../{name}")
+    for name in ROOT_FILES:
+        shutil.copy(ROOT / name, root)
+    return root
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    return copy_checkout(tmp_path / "checkout", links=False)
+
+
+def run_python(root: Path, *arguments: str, status: int = 0) -> str:
+    """Run Python in the folder ``root`` with the code in ``root``, check its status and return its output."""
+    path = os.pathsep.join([str(root), os.environ["PYTHONPATH"]])
+    result = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=root,
+        env={**os.environ, "PYTHONPATH": path, "PYTHONUTF8": "1"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        encoding="utf-8",
+        check=False,
+    )
+    assert result.returncode == status, result.stdout
+    return result.stdout
+
+
+def build(root: Path, kind: str) -> Path:
+    """Build a ``wheel``, ``sdist`` or ``editable`` wheel as pip does, and return its path."""
+    run_python(root, "-c", f"from setuptools import build_meta; build_meta.build_{kind}('{kind}')")
+    (archive,) = (root / kind).iterdir()
+    return archive
+
+
+def read_package(wheel: Path) -> dict[str, bytes]:
+    """Return the contents of the files that ``wheel`` installs, by name."""
+    with zipfile.ZipFile(wheel) as archive:
+        return {name: archive.read(name) for name in archive.namelist() if ".dist-info/" not in name}
+
+
+@pytest.mark.slow
+def test_wheel_has_every_source_file_and_page(checkout: Path, tmp_path: Path) -> None:
+    """The wheel is built from the source distribution, so the test covers both."""
+    patterns = ["decentral/**/*.py", "docs/**/*.md", "launch/experiments/**/*.toml", "results/templates/*"]
+    patterns += [f"{name}/**/*.py" for name in LINKS if name != "docs"]
+    patterns += ["decentral/py.typed", "decentral/**/*.json", "launch/cluster.sbatch"]
+    expected = {
+        "decentral/" + path.relative_to(checkout).as_posix().removeprefix("decentral/"): path.read_bytes()
+        for pattern in patterns
+        for path in checkout.glob(pattern)
+    }
+    with tarfile.open(build(checkout, "sdist")) as archive:
+        archive.extraction_filter = lambda member, _: member
+        archive.extractall(tmp_path / "unpacked")
+    (unpacked,) = (tmp_path / "unpacked").iterdir()
+    package = read_package(build(unpacked, "wheel"))
+    assert sorted(package) == sorted(expected)
+    assert package == expected
+
+
+@pytest.mark.linux
+@pytest.mark.exhaustive
+def test_wheel_is_the_same_with_and_without_links(checkout: Path, tmp_path: Path) -> None:
+    linked = copy_checkout(tmp_path / "linked", links=True)
+    assert read_package(build(checkout, "wheel")) == read_package(build(linked, "wheel"))
+
+
+@pytest.mark.slow
+def test_editable_installation_uses_the_files_of_the_checkout(checkout: Path, tmp_path: Path) -> None:
+    with zipfile.ZipFile(build(checkout, "editable")) as archive:
+        archive.extractall(tmp_path / "site")
+    program = (
+        "import site; site.addsitedir('site'); import decentral.results as r, decentral.installed as i;"
+        "print(r.__file__, i.RUNS, i.docs_page_path('hosts.md'), i.is_own_file(r.__file__), sep='\\n')"
+    )
+    files = [checkout / name for name in ("results/__init__.py", "results/runs", "docs/hosts.md")]
+    assert run_python(tmp_path, "-I", "-S", "-c", program).splitlines() == [*map(str, files), "True"]
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_agent_starts_in_the_checkout(checkout: Path) -> None:
+    (checkout / "tiny.toml").write_text(EXPERIMENT)
+    run_python(checkout, "-m", "decentral", "run", "tiny.toml", "--no-report", "--executor", "processes")
+    assert len([*checkout.glob("results/runs/tiny-*/**/*.npy")]) == 4
+
+
+@pytest.mark.slow
+def test_inline_run_is_repeated_after_a_change_in_a_linked_folder(checkout: Path) -> None:
+    (checkout / "tiny.toml").write_text(EXPERIMENT)
+    command = ("-m", "decentral", "run", "tiny.toml", "--no-report", "--executor", "inline", "--reuse")
+    run_python(checkout, *command)
+    assert len([*checkout.glob("results/runs/tiny-*/**/*.npy")]) == 4
+    assert "reused" in run_python(checkout, *command)
+    with (checkout / "launch" / "plan" / "compose.py").open("a") as file:
+        file.write("CHANGED = True\n")
+    assert "reused" not in run_python(checkout, *command)
+
+
+def test_every_file_can_be_checked_out_on_windows_and_macos() -> None:
+    if not (ROOT / ".git").exists() or not shutil.which("git"):
+        pytest.skip("only Git can list the files of the repository")
+    listing = subprocess.check_output(
+        ["git", "ls-files", "--stage", "--eol", "-z"], cwd=ROOT, encoding="utf-8"
+    )
+    entries = [entry.split("\t") for entry in listing.split("\0") if entry]
+    names = {str(part) for *_, name in entries for part in (Path(name), *Path(name).parents[:-1])}
+    assert len({name.casefold() for name in names}) == len(names), "two names differ only in case"
+    illegal = re.compile(r'[<>:"|?*\\\0-\x1f]|[. ]$|^(con|prn|aux|nul|com\d|lpt\d)(\.|$)', re.IGNORECASE)
+    assert [name for name in names if illegal.search(Path(name).name)] == []
+    assert max(map(len, names)) <= 100, "Windows limits a whole path to 260 characters"
+    links = [name for mode, _, name in entries if mode.startswith("120000")]
+    assert links == [f"decentral/{name}" for name in LINKS], "other links would break on Windows"
+    assert [name for _, endings, name in entries if "eol=lf" not in endings] == []
