@@ -32,6 +32,16 @@ SYSTEM_NAME = {"linux": "Linux", "darwin": "macOS", "win32": "Windows"}.get(sys.
 CAN_FORK = sys.platform == "linux"
 """Whether a process can safely continue after a fork. On macOS, system libraries crash in the child."""
 
+CAN_FORK_AFTER_TORCH = sys.platform == "linux" and os.uname().machine == "x86_64"
+"""Whether a process that has computed with torch can fork a child that computes with torch too.
+
+On ARM, torch calls the Arm Compute Library, which fixes its number of OpenMP threads when torch is imported
+and ignores ``torch.set_num_threads``. A forked child waits forever for these threads, which it does not have.
+"""
+
+CAN_USE_HOSTS = sys.platform != "win32"
+"""Whether this machine can launch a run on other hosts."""
+
 CAN_RUN_AGENT = sys.platform == "linux"
 """Whether this machine can run an agent, and thus a process per node."""
 

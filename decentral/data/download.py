@@ -15,12 +15,14 @@ import zipfile
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from http.client import HTTPException
 from pathlib import Path
 from urllib.error import URLError
 
 from decentral.data.storage import data_folder, explain_write_errors, file_lock, file_md5
 from decentral.errors import DataError
+from decentral.system import retry_while_in_use
 
 _TIMEOUT_S = 30.0
 """The time in seconds after which a download fails if the server sends nothing."""
@@ -80,7 +82,9 @@ class PublishedDataset:
         folder = data_folder() / self.folder
         with file_lock(folder.with_name(f".{self.folder}.lock")), explain_write_errors(folder.parent):
             if self._describe_problems(folder, contents=True):
-                with tempfile.TemporaryDirectory(prefix=f".{self.folder}.", dir=folder.parent) as scratch:
+                with tempfile.TemporaryDirectory(
+                    prefix=f".{self.folder}.", dir=folder.parent, ignore_cleanup_errors=True
+                ) as scratch:
                     try:
                         self._download(Path(scratch))
                     except (URLError, HTTPException, TimeoutError, ConnectionError, DataError) as error:
@@ -90,7 +94,7 @@ class PublishedDataset:
                         raise DataError(f"cannot download {self.url}: {error}; {advice}") from error
                     folder.mkdir(exist_ok=True)
                     for name in self.files:
-                        Path(scratch, name).replace(folder / name)
+                        retry_while_in_use(partial(Path(scratch, name).replace, folder / name))
         return folder
 
     def _describe_problems(self, folder: Path, *, contents: bool, verify: bool = True) -> str:

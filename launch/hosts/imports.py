@@ -25,7 +25,7 @@ from weakref import WeakKeyDictionary
 
 from decentral.errors import ConfigError
 from decentral.installed import is_installed
-from decentral.system import find_permission_problem, read_own_start_time
+from decentral.system import find_permission_problem, read_change_time_ns, read_own_start_time
 
 _NEVER_REPLACED = ("__main__", "decentral")
 
@@ -466,7 +466,7 @@ def _find_edited(loaded: dict[str, dict[str, ModuleType]]) -> set[str]:
             if file := module_variables(module).get("__file__"):
                 since = _imported_after.setdefault(module, _checked_at)
                 zipped = hasattr(module_variables(module).get("__loader__"), "archive")
-                if not zipped and (not os.path.exists(file) or os.stat(file).st_ctime > since):
+                if not zipped and (not os.path.exists(file) or read_change_time_ns(file) / 1e9 > since):
                     found.add(package)
     _checked_at = now
     return found
@@ -481,5 +481,5 @@ def _remove_outdated_bytecode(module: ModuleType) -> None:
     source, compiled = (module_variables(module).get(key) for key in ("__file__", "__cached__"))
     if source and compiled and source != compiled:
         with suppress(FileNotFoundError, PermissionError):
-            if os.stat(source).st_ctime_ns >= os.stat(compiled).st_mtime_ns:
+            if read_change_time_ns(source) >= os.stat(compiled).st_mtime_ns:
                 os.remove(compiled)

@@ -177,7 +177,7 @@ class Manifest:
                     "seed": job.seed,
                     "engine": job.engine,
                     "compiled": job.arm.train.compile and job.engine not in ("batched", "eager"),
-                    "folder": str(job.folder.path.relative_to(folder.path)),
+                    "folder": job.folder.path.relative_to(folder.path).as_posix(),
                     **_WAITING,
                     "identity": job.identity,
                 }
@@ -305,12 +305,12 @@ def _get_git_state() -> dict[str, Any] | None:
     git = ["git", "-C", str(CHECKOUT)]
     try:
         commit, status = (
-            subprocess.run([*git, *arguments], capture_output=True, text=True, check=True).stdout.strip()
+            subprocess.run([*git, *arguments], capture_output=True, check=True).stdout.strip()
             for arguments in (["rev-parse", "HEAD"], ["status", "--porcelain"])
         )
     except (OSError, subprocess.CalledProcessError):
         return None
-    return {"commit": commit, "dirty": bool(status)}
+    return {"commit": commit.decode(), "dirty": bool(status)}
 
 
 JobState: TypeAlias = Literal["running", "done", "failed", "interrupted"]
