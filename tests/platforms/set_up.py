@@ -30,7 +30,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 TEST_PACKAGES = ("hypothesis", "pytest", "pytest-timeout", "pytest-xdist", "setuptools")
 ARM_TORCH = "2.9.1"
-"""A version whose ARM wheel on PyPI is a CPU build. The wheel of the pinned version needs CUDA's libraries."""
+"""A version whose ARM wheel on PyPI is a CPU build. The pinned version's wheel needs CUDA."""
 
 WINDOWS_MARKERS = {
     "os_name": "nt",
@@ -41,8 +41,9 @@ WINDOWS_MARKERS = {
 ARM_MARKERS = {"platform_machine": "aarch64"}
 ARM_WHEEL_TAGS = ["manylinux2014_aarch64", *(f"manylinux_2_{minor}_aarch64" for minor in range(17, 37))]
 
-# Two settings work around functions that Wine 8 lacks. numpy calls crealf, so Microsoft's C library (ucrtbase),
-# which comes with conda's Python, replaces Wine's. torch's OpenMP asks for NUMA nodes unless affinity is off.
+# Two settings work around functions that Wine 8 lacks. numpy calls crealf, so Microsoft's C library
+# (ucrtbase), which comes with conda's Python, replaces Wine's. torch's OpenMP asks for NUMA nodes unless
+# affinity is disabled.
 WINE_SCRIPT = """\
 #!/bin/sh
 # Start a Windows program under Wine. PYTHONPATH may be a Linux list of absolute paths.
