@@ -253,7 +253,7 @@ def reuse_finished(
         obstacles = []
         for earlier in by_identity[job.identity]:
             if (obstacle := _copy_results(job, out / earlier.folder, earlier.entry)) is None:
-                manifest.job_reused(job, earlier.entry, str(earlier.folder))
+                manifest.job_reused(job, earlier.entry, earlier.folder.as_posix())
                 sources[earlier.folder.parts[0]] += 1
                 break
             obstacles.append(obstacle)

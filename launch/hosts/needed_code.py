@@ -37,7 +37,17 @@ _SECRET = re.compile(
     r"|\.(env|pem|p12|pfx)$",
     re.IGNORECASE,
 )
-_SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
+_SYSTEM_FOLDERS = (
+    "/proc",
+    "/sys",
+    "/dev",
+    "/etc",
+    "/usr/share",
+    "/usr/lib",
+    "/System",
+    "/Library",
+    "/Windows",
+)
 _READING_FUNCTION = re.compile(r"load\w*|read_\w+|genfromtxt|fromfile|open|listdir|scandir|walk|\w+Folder")
 
 
@@ -146,7 +156,7 @@ class _Search:
             return True
         folders = {*self._roots.values(), *([self._script.parent] if self._script else [])}
         return any(Path(file.written_as).is_relative_to(folder) for folder in folders) or any(
-            _count_levels_up(folder, Path(file.path)) == 1 and len(folder.parts) > 3 for folder in folders
+            _is_beside(Path(file.path), folder) and len(folder.parts) > 3 for folder in folders
         )
 
     def _find_data_folders(self, anchors: set[Path]) -> list[OpenedFile]:
@@ -176,7 +186,7 @@ class _Search:
         is_relative = (not os.path.isabs(file.written_as) for file in (*opened, *listed))
         uses_cwd = self._script is not None or any(is_relative)
         anchors |= {Path.cwd()} if uses_cwd else set()
-        base = Path(os.path.commonpath([*anchors, *(path.parent for path in portable | folders)]))
+        base = _find_common_folder([*anchors, *(path.parent for path in portable | folders)])
         files, omitted = _select_files(portable - {*self.sources}, anchors, base)
         omitted += _describe_data_folders(folders, {*files}, omitted, anchors, base)
         external_folders = {path if path.is_dir() else path.parent for path in external}
@@ -231,9 +241,23 @@ def _describe_data_folders(
     return [_describe_omitted(group, "it is a data folder", base) for group in sorted(groups)]
 
 
-def _count_levels_up(folder: Path, path: Path) -> int:
-    """Return how many times ``..`` occurs in the relative path from ``folder`` to ``path``."""
-    return Path(os.path.relpath(path, folder)).parts.count("..")
+def _is_beside(path: Path, folder: Path) -> bool:
+    """Return whether ``path`` is in the parent of ``folder`` or below it, but not in ``folder`` itself."""
+    return path.is_relative_to(folder.parent) and not path.is_relative_to(folder)
+
+
+def _find_common_folder(folders: Sequence[Path]) -> Path:
+    """Return the innermost folder that contains all ``folders``.
+
+    Raises:
+        ConfigError: the folders are on different drives of a Windows machine.
+    """
+    if len(drives := sorted({folder.drive.upper() for folder in folders})) > 1:
+        raise ConfigError(
+            f"your modules and the files that they read are on different drives ({', '.join(drives)}); "
+            "keep them on one drive, and start the run from there"
+        )
+    return Path(os.path.commonpath(folders))
 
 
 def _select_files(
@@ -273,8 +297,10 @@ def _describe_omitted(path: Path, reason: str, base: Path | None = None) -> Omit
     """Describe a file or folder that is not copied. ``base`` is given if the code finds it relatively."""
     entry = OmittedFile(path=str(path), reason=reason)
     if base is not None:
-        entry["place"], entry["relative"] = path.relative_to(base).as_posix(), os.path.relpath(path)
-    is_secret = "secret" in reason or _may_be_secret(path, Path("/"))
+        entry["place"] = path.relative_to(base).as_posix()
+        with suppress(ValueError):  # the working folder is on another drive
+            entry["relative"] = Path(os.path.relpath(path)).as_posix()
+    is_secret = "secret" in reason or _may_be_secret(path, Path(path.anchor))
     if path.is_file() and path.stat().st_size <= MAX_OPENED_BYTES and not is_secret:
         entry["sha256"] = hashlib.sha256(path.read_bytes()).hexdigest()
     return entry
