@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, Literal, NamedTuple
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 
@@ -36,6 +36,8 @@ _ACTIVATION_BYTES = 1 << 26
 """The size limit for a layer's output during evaluation. Each trainer needs a few times this much memory."""
 _inspection_caches: WeakSet[Any] = WeakSet()
 """The cached inspection functions of all custom tasks, so that their caches can be cleared."""
+task_arguments: WeakKeyDictionary[type, dict[str, Any]] = WeakKeyDictionary()
+"""The arguments from which ``task`` has created each class, so that another process can create it again."""
 
 
 class _Inspection(NamedTuple):
@@ -119,6 +121,7 @@ def task(
         A task class with the settings ``exchange`` and ``buffers``. Creating an instance raises
             ``ConfigError`` if the model does not fit the data.
     """
+    arguments = dict(locals())
 
     @cache
     def read() -> dict[Split, DataSplit]:
@@ -244,6 +247,7 @@ def task(
                 findings=inspection.findings,
             )
 
+    task_arguments[OwnTask] = arguments
     return OwnTask
 
 
