@@ -108,9 +108,9 @@ def run(
         seeds: the seeds to use instead of the experiment's seeds.
         set: values to override, by dotted key: ``{"train.lr": 0.1, "arm.DivShare.fragments.count": 5}``.
         out: the folder in which the run folder is created.
-        executor: ``processes``, or ``inline`` to run all nodes in this process. The default is ``inline`` if
-            a component is defined in the notebook or script itself or if your code has a breakpoint, and
-            ``processes`` otherwise.
+        executor: ``processes``, or ``inline`` to run all nodes of a job in one process. The default is
+            ``inline`` if a component is defined in the notebook or script itself, if your code has a
+            breakpoint, or on macOS and Windows without ``hosts``. Otherwise it is ``processes``.
         hosts: a file that lists the machines to run on.
         track: ``tensorboard``, ``wandb`` or ``my_file:MyTracker``.
         report: whether to write a report into the run folder.
@@ -121,8 +121,8 @@ def run(
         RunFailed: a node or host failed.
         Interrupted: the user pressed Ctrl-C or the notebook's interrupt button.
     """
-    from decentral.launch.hosts.hosts import load_hosts
     from decentral.launch.hosts.imports import isolate_imports
+    from decentral.launch.plan.executor_choice import choose_executor, find_hosts
     from decentral.launch.plan.study import load_study_file
     from decentral.launch.progress.display import make_display
     from decentral.launch.run_folder.folder import RunFolder
@@ -151,12 +151,13 @@ def run(
             from decentral.launch.tracking import find_tracker
 
             find_tracker(track, base_folder)
+        found_hosts = None if hosts is None else find_hosts("hosts", hosts)
         chosen, note = _choose_executor(study.experiment.arms, executor, hosts)
         options = RunOptions(
             out=Path(out),
-            executor=chosen,
+            executor=choose_executor(chosen, found_hosts),
             command=("decentral.run", str(experiment) if isinstance(experiment, str | Path) else "{...}"),
-            hosts=None if hosts is None else load_hosts(Path(hosts)),
+            hosts=found_hosts,
             report=report,
             track=track,
             overrides=(
@@ -186,15 +187,15 @@ def run(
 
 def _choose_executor(
     arms: Sequence[Arm], requested: ExecutorName | None, hosts: str | Path | None
-) -> tuple[ExecutorName, str | None]:
+) -> tuple[ExecutorName | None, str | None]:
     """Choose whether the nodes run in separate processes (``processes``) or all in this one (``inline``).
 
-    The ``requested`` choice is used if there is one. Otherwise, the choice is ``processes``, unless ``arms``
-    use a class that is defined in the notebook or script itself. Other processes cannot import such a class.
+    The ``requested`` choice is used if there is one. Otherwise, the choice is ``inline`` if ``arms`` use a
+    class that is defined in the notebook or script itself, because node processes cannot import such a class.
     The choice is also ``inline`` if the user's code has a breakpoint and the jobs can run in this process.
 
     Returns:
-        The choice, and a note for the user if a breakpoint has decided it.
+        The choice, or None for this machine's default, and a note if a breakpoint has decided it.
 
     Raises:
         ConfigError: such a class would have to run in another process.
@@ -215,7 +216,7 @@ def _choose_executor(
     can_debug = requested is None and hosts is None and all(arm.run.clock == "virtual" for arm in arms)
     if can_debug and (location := find_breakpoint()) is not None:
         return "inline", f"NOTE: all nodes run in this process, because of a breakpoint ({location})"
-    return requested or ("processes" if local_class is None else "inline"), None
+    return requested or (None if local_class is None else "inline"), None
 
 
 def _find_class_files(value: Any) -> dict[str, str | None]:

@@ -58,6 +58,7 @@ from decentral.launch.plan.engine_choice import (
     fallback_notes,
     uncompiled_arms,
 )
+from decentral.launch.plan.executor_choice import adapt_executor, choose_executor
 from decentral.launch.plan.plan import check_hosts
 from decentral.launch.plan.study import Study, build_study
 from decentral.launch.process.signals import Interruption
@@ -81,7 +82,7 @@ from decentral.launch.run_folder.input_files import (
 )
 from decentral.launch.run_folder.launcher_files import top_level_folder
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest, Outcome, get_code_versions
-from decentral.system import collect_local_facts
+from decentral.system import CAN_FORK_AFTER_TORCH, collect_local_facts
 
 if TYPE_CHECKING:
     from decentral.launch.executors.cluster import ClusterExecutor
@@ -115,7 +116,7 @@ class RunOptions:
         out: the folder in which the run folder is created.
         command: the command line, which is recorded in manifest.json.
         executor: ``processes`` gives each node its own process. ``inline`` runs all nodes of a job in one
-            process.
+            process. None selects the default for this machine and ``hosts``.
         strict: whether it is an error if a job in wall-clock time cannot keep up with its emulated network.
         hosts: the hosts to run on, or None for this machine.
         spread: how to use several hosts. ``runs`` places each job on one host, and ``nodes`` splits every job
@@ -137,7 +138,7 @@ class RunOptions:
 
     out: Path
     command: tuple[str, ...]
-    executor: ExecutorName = "processes"
+    executor: ExecutorName | None = None
     strict: bool = False
     hosts: Hosts | None = None
     spread: Spread = "auto"
@@ -186,7 +187,8 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
         RunFailed, Interrupted: the run failed or was interrupted. A report of the results so far has been
             written to the exception's ``run_folder``.
     """
-    experiment = study.experiment
+    experiment, executor = study.experiment, choose_executor(options.executor, options.hosts)
+    options = replace(options, executor=executor)
     record_script_line()
 
     def create_tuning_folder() -> RunFolder:
@@ -197,7 +199,7 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
 
     _check_code_cache(study.jobs, display)
     with _start_agents_early(study.jobs, options, display) as cluster:
-        check_with_data(study, options.executor)
+        check_with_data(study, executor)
         if study.tuning is None:
             create_folder = partial(create_run_folder, options.out, experiment.name)
             return _start_run(study, options, display, create_folder, cluster=cluster)
@@ -362,7 +364,7 @@ def _start_run(
                 folder,
                 jobs,
                 command=options.command,
-                executor=options.executor,
+                executor=choose_executor(options.executor, options.hosts),
                 hosts=session.hosts,
                 files=copy_entries,
                 modules=find_user_modules(experiment.arms).manifest_entries,
@@ -461,11 +463,7 @@ def _open_session(
             check_hosts(specs, options.hosts, options.spread, inline=inline)
         check_local_resources(specs, options.out, inline=inline, on_hosts=options.hosts is not None)
         if inline and options.hosts is None:
-            # Import lazily: only this executor needs torch in the launcher's process.
-            from decentral.launch.executors.inline import InlineExecutor
-
-            # Fork only without other threads (notebooks have some): their locks would stay held in the child.
-            with closing(InlineExecutor(parallel=threading.active_count() == 1)) as executor:
+            with closing(_create_inline_executor(specs)) as executor:
                 yield Session(
                     options, display, executor, {"localhost": collect_local_facts(options.out)}, interruption
                 )
@@ -501,6 +499,19 @@ def _open_session(
                 if len(options.hosts.hosts) > 1:
                     display.note(describe_spread(len(specs), eligible_hosts))
             yield Session(options, display, cluster, host_facts, interruption)
+
+
+def _create_inline_executor(specs: Sequence[JobSpec]) -> Executor:
+    """Create the executor that runs each of the jobs ``specs`` in one process on this machine."""
+    # Import lazily: only these executors need torch in the launcher's process.
+    if not CAN_FORK_AFTER_TORCH:
+        from decentral.launch.executors.spawned import SpawningExecutor
+
+        return SpawningExecutor(specs)
+    from decentral.launch.executors.inline import InlineExecutor
+
+    # Fork only without other threads (notebooks have some): their locks would stay held in the child.
+    return InlineExecutor(parallel=threading.active_count() == 1)
 
 
 def create_jobs(
@@ -701,7 +712,8 @@ def resume_run(run: Path, options: RunOptions, display: Progress) -> Path:
     if status.folder.name != TUNING or (parent / "manifest.json").exists():
         return _resume_jobs(status, options, display)
     tuning_folder = _resume_jobs(status, replace(options, report=False), display)
-    options = replace(options, out=parent.parent, executor=status.manifest["executor"])
+    executor, _ = adapt_executor(status.manifest["executor"], options.hosts)
+    options = replace(options, out=parent.parent, executor=executor)
     experiment = _restore_inputs(
         load_experiment(RunFolder(parent)), status.manifest, RunFolder(tuning_folder)
     )
@@ -762,10 +774,12 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
             return folder.path
         study = build_study(_restore_inputs(experiment, status.manifest, folder))
         study = replace(study, jobs=[spec for spec in study.jobs if (spec.arm.name, spec.seed) in states])
-        executor = status.manifest["executor"]
+        executor, executor_note = adapt_executor(status.manifest["executor"], options.hosts)
         display.before_s = status.elapsed_s
         _check_code_cache(study.jobs, display)
         check_with_data(study, executor)
+        if executor_note is not None:
+            display.note(executor_note)
         warnings = find_changed_modules(
             status.manifest, find_user_modules(experiment.arms)
         ) + _describe_code_changes(status.manifest)

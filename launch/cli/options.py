@@ -80,10 +80,12 @@ def _declare_run_options(
         "full", help="Use small to run a faster version of the experiment, as defined in its [small] table."
     ),
     out: Path = typer.Option(RUNS, metavar="DIR", help="Folder in which to create the run folder."),
-    executor: ExecutorName = typer.Option(
-        "processes",
+    executor: ExecutorName | None = typer.Option(
+        None,
+        show_default=False,
         help="How to run the nodes. 'processes' starts one process per node. 'inline' runs all nodes of a "
-        "job (one arm with one seed) in one process, which suits small experiments and debugging.",
+        "job (one arm with one seed) in one process, which suits small experiments and debugging. "
+        "Default: processes on Linux and on other hosts, inline on macOS and Windows.",
     ),
     hosts: Annotated[Path | None, OptionRule(excludes=HOST_OPTIONS, repeat_on_resume=True)] = typer.Option(
         None,
@@ -265,9 +267,7 @@ def load_chosen_hosts(context: typer.Context) -> Hosts | None:
     params = context.params
     if all(params[name] in (None, False) for name in HOST_OPTIONS):
         return None
-    from decentral.launch.hosts.hosts import KINDS
+    from decentral.launch.plan.executor_choice import find_hosts
 
-    selected = (
-        kind.find_hosts(params[name]) for name, kind in KINDS.items() if params[name] not in (None, False)
-    )
+    selected = (find_hosts(name, params[name]) for name in HOST_OPTIONS if params[name] not in (None, False))
     return next(selected, None)

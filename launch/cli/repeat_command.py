@@ -55,6 +55,7 @@ def repeat(
     This executes the code in the run folder, so repeat only runs that you trust. The exit code is 0 if all
     results are identical, 7 if some differ, and 8 if some jobs cannot be compared.
     """
+    from decentral.launch.plan.executor_choice import adapt_executor
     from decentral.launch.progress.watch import read_status
     from decentral.launch.repeat import compare_repetition, repeat_run
     from decentral.launch.run_folder.folder import resolve_run_folder
@@ -65,7 +66,11 @@ def repeat(
     if compare is not None:
         _show_verdict(compare_repetition(original, resolve_run_folder(compare, out)))
         return
-    params = {**context.params, "executor": executor or manifest.get("executor", "processes")}
+    if executor is None:
+        executor, note = adapt_executor(manifest.get("executor", "processes"), hosts)
+        if note is not None:
+            typer.echo(note, err=True)
+    params = {**context.params, "executor": executor}
     if (manifest.get("code") or {}).get("script") and (hosts is not None or params["executor"] != "inline"):
         message = "the run uses a class from a script, which other processes cannot import; remove the option"
         raise typer.BadParameter(message, param_hint="--executor" if hosts is None else "--hosts")

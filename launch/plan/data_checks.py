@@ -36,6 +36,7 @@ from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.requirements import format_bytes
 from decentral.launch.plan.compose import SharedCache
 from decentral.launch.plan.equivalent_arms import equivalent_arm_notes
+from decentral.launch.plan.executor_choice import HOW_TO_GET_LINUX, NEEDS_LINUX
 from decentral.launch.plan.gradient_checks import describe_unused_optimizer, find_gradient_problems
 from decentral.launch.plan.per_node import local_test_set_notes, per_node_notes
 from decentral.launch.plan.plan import representative_jobs
@@ -55,6 +56,7 @@ from decentral.launch.trainers.local import load_learning, load_task
 from decentral.launch.trainers.sample_selection import partition_samples, select_evaluation_samples
 from decentral.launch.trainers.task_checks import check_membership_inference, check_poisoning
 from decentral.network import tcp
+from decentral.system import CAN_RUN_AGENT
 from decentral.training.interfaces import FLOAT_BYTES, LoadedTask
 from decentral.training.losses_and_metrics import UndefinedMetric
 from decentral.training.task_operations import operations_of
@@ -130,6 +132,8 @@ def _find_inline_problems(arm: Arm) -> Iterator[str]:
     if arm.run.clock == "wall":
         expectation = "inline nodes take turns in one process, so they cannot run in wall-clock time"
         advice = "use --executor processes, or run in emulated time"
+        if not CAN_RUN_AGENT:
+            advice = f"{NEEDS_LINUX}; run in emulated time, or {HOW_TO_GET_LINUX}"
         key, value = ("network.name", "real") if arm.network.name == "real" else ("run.clock", "wall")
         yield format_problem(key, value, expectation, advice)
 

@@ -1,0 +1,342 @@
+"""Run inline jobs in parallel on machines where the launcher cannot fork them.
+
+Each job runs in a worker, a new Python process that imports torch and the user's modules for itself. If a
+worker cannot rebuild the job that the launcher has checked, the launcher runs the remaining jobs itself.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from queue import Empty, SimpleQueue
+from types import FrameType
+from typing import Any, NamedTuple
+
+import psutil
+
+from decentral.breakpoints import skip_breakpoints
+from decentral.errors import Interrupted, RunFailed
+from decentral.launch.executors.executor import outcome_from_error
+from decentral.launch.executors.inline import POLL_INTERVAL_S, InlineExecutor
+from decentral.launch.executors.script_objects import dump_script_objects, load_script_objects
+from decentral.launch.experiment.pickling import deserialize, serialize
+from decentral.launch.experiment.registry import IMPORT_FAILURES, custom_module_name
+from decentral.launch.experiment.run import JobSpec
+from decentral.launch.hosts.imports import add_folders, is_users_module, module_variables
+from decentral.launch.hosts.remote import ENVIRONMENT
+from decentral.launch.hosts.requirements import estimate_memory_bytes
+from decentral.launch.hosts.user_modules import find_user_modules, import_user_modules
+from decentral.launch.process.failure import summarize_error
+from decentral.launch.process.lifecycle import ProgressTable
+from decentral.launch.process.signals import Interruption
+from decentral.launch.process.spawning import Exited, Parent, Printed, SpawnedChild
+from decentral.launch.progress.display import Progress
+from decentral.launch.protocol import Evaluated
+from decentral.launch.run_folder.manifest import Job, Outcome
+from decentral.launch.trainers.fingerprint import warm_up
+from decentral.launch.trainers.local import load_task
+from decentral.launch.worker.agent_channel import ProgressReporter
+from decentral.system import CAN_FORK, INTERRUPT_SIGNALS, count_cores
+
+_WORKER_ENVIRONMENT = ENVIRONMENT | {
+    "VECLIB_MAXIMUM_THREADS": "1",  # Apple's Accelerate ignores the other thread limits
+    "FOR_DISABLE_CONSOLE_CTRL_HANDLER": "1",  # without it, Intel's Fortran library aborts at Ctrl-C
+}
+
+
+class _Setup(NamedTuple):
+    """The first message to a worker. It describes the user's code, and is the same for all workers."""
+
+    folders: list[str]
+    imports: tuple[str, ...]
+    script_objects: bytes
+    sources: dict[str, tuple[str, int]]
+
+
+class _StartJob(NamedTuple):
+    """A pickled job, with the digest of the launcher's trial training if the worker must check its task."""
+
+    job: bytes
+    digest: str | None
+
+
+class _Rounds(NamedTuple):
+    """The nodes that have finished a round, each with its number of rounds and its training loss."""
+
+    updates: list[tuple[int, int, float | None]]
+
+
+class _Refused(NamedTuple):
+    """A worker's answer if it cannot rebuild a job. The worker has not written to the job's folder."""
+
+    cause: str
+
+
+@dataclass
+class _Worker:
+    """The launcher's record of a worker: its current job, and the keys of the tasks that it has checked."""
+
+    job: Job | None = None
+    checked_tasks: set[str] = field(default_factory=set)
+
+
+class SpawningExecutor(InlineExecutor):
+    """Runs each job with all its nodes in one process, and several jobs at once without forking.
+
+    Args:
+        specs: all jobs of the run. If only one of them can run at a time, they run in this process. ARM Linux
+            is an exception, because only a new process can limit torch to one thread there.
+    """
+
+    def __init__(self, specs: Sequence[JobSpec]) -> None:
+        job_bytes = max((estimate_memory_bytes(spec, spec.arm.nodes, 0) for spec in specs), default=1)
+        self._max_workers = max(1, psutil.virtual_memory().available // job_bytes)
+        is_timed = any(spec.depends_on_machine_speed for spec in specs)
+        has_parallel_jobs = min(len(specs), count_cores(), self._max_workers) > 1 and not is_timed
+        super().__init__(parallel=has_parallel_jobs or CAN_FORK)
+        self._arms = [spec.arm for spec in specs]
+        self._setup: _Setup | None = None
+        self._workers: dict[SpawnedChild, _Worker] = {}
+        self._inbox = SimpleQueue[tuple[SpawnedChild, Any]]()
+        self._forwarded_signals = 0
+
+    def max_concurrent_jobs(self, jobs: Sequence[Job], cores: int) -> int:
+        """Return how many jobs to run at once. The free memory is a further limit here."""
+        return min(self._max_workers, super().max_concurrent_jobs(jobs, cores))
+
+    def start_job(self, job: Job, display: Progress, interruption: Interruption) -> None:
+        """Send ``job`` to an idle or new worker, or else run it to its end in this process."""
+        if self._parallel:
+            try:
+                self._send_to_worker(job)
+            except Exception as error:  # pickling the user's objects can raise any exception
+                self._stop_using_workers(summarize_error(error.__cause__ or error), display)
+            else:
+                display.tick()
+                return
+        self._run_in_launcher(job, display, interruption)
+
+    def close(self) -> None:
+        """Kill the workers, and restore this process's thread counts and open-file limit."""
+        for child in self._workers:
+            child.kill()
+        while self._workers:
+            self._workers.popitem()[0].close()
+        super().close()
+
+    def _send_to_worker(self, job: Job) -> None:
+        if self._setup is None:
+            modules = find_user_modules(self._arms)
+            imports = tuple(name for name in modules.imports if name != "__main__")
+            self._setup = _Setup(modules.folders, imports, dump_script_objects(self._arms), _list_sources())
+        pickled = serialize(job)
+        child = next((child for child, worker in self._workers.items() if worker.job is None), None)
+        if child is None:
+            child = SpawnedChild(f"{__name__}:serve_jobs", self._inbox, _WORKER_ENVIRONMENT)
+            self._workers[child] = _Worker()
+            child.send(tuple(self._setup))  # a plain tuple can be read before this module is imported
+        worker, training, digest = self._workers[child], job.spec.training, None
+        is_custom = custom_module_name(job.arm.data.name) is not None and not training.untrained
+        if is_custom and training.task_key not in worker.checked_tasks:
+            # If the user's task raises an exception, the job will raise it again and report it.
+            with suppress(Exception):
+                digest = _digest_task(self, job)
+                worker.checked_tasks.add(training.task_key)
+        child.send(tuple(_StartJob(pickled, digest)))
+        worker.job = job
+
+    def _stop_using_workers(self, cause: str, display: Progress) -> None:
+        if self._parallel:
+            display.note(
+                f"NOTE: jobs now run one at a time, because other processes cannot run them: {cause}"
+            )
+        self._parallel = self.is_nonblocking = False
+
+    def _run_in_launcher(self, job: Job, display: Progress, interruption: Interruption) -> None:
+        """Run ``job`` to its end in this process. The second Ctrl-C stops it even in the middle of a step."""
+        display.select_job(job.arm.name, job.seed)
+        if self._breakpoint is not None:  # the debugger handles Ctrl-C itself
+            self._ended_jobs.append(self._run_with_debugger(job, display, interruption))
+            return
+        try:
+            with _raise_at_second_signal(interruption):
+                ended = self._run_with_debugger(job, display, interruption)
+        except KeyboardInterrupt:
+            ended = None
+        if ended is None or (interruption.count > 1 and ended[1].state == "interrupted"):
+            ended = job, outcome_from_error(Interrupted("interrupted by the user"))
+        self._ended_jobs.append(ended)
+
+    def _poll(self, display: Progress, interruption: Interruption) -> None:
+        """Pass on signals such as Ctrl-C, then wait briefly for a message from a worker and handle it."""
+        if self._forwarded_signals != (count := interruption.count):
+            self._forwarded_signals = count
+            # The first interrupt stops the jobs gracefully, and the second kills them.
+            for child in self._workers:
+                if count == 1:
+                    child.interrupt()
+                else:
+                    child.kill()
+        try:
+            child, message = self._inbox.get(timeout=POLL_INTERVAL_S)
+        except Empty:
+            display.tick()
+            return
+        if isinstance(message, Printed):
+            message.show()
+        elif (worker := self._workers.get(child)) is not None:
+            if worker.job is not None:
+                self._handle(child, worker.job, message, display, interruption)
+            elif isinstance(message, Exited):
+                self._retire(child)
+        display.tick()
+
+    def _handle(
+        self, child: SpawnedChild, job: Job, message: object, display: Progress, interruption: Interruption
+    ) -> None:
+        """Handle a message from the worker ``child``, which runs ``job``."""
+        display.select_job(job.arm.name, job.seed)
+        match message:
+            case _Rounds(updates):
+                for update in updates:
+                    display.progress(*update)
+            case Evaluated():
+                display.evaluated(*message)
+            case Outcome():
+                self._workers[child].job = None
+                if not _leaves_no_state(job, message):
+                    self._retire(child)
+                self._ended_jobs.append((job, message))
+            case Exited(status):
+                self._retire(child)
+                self._ended_jobs.append((job, self._outcome_from_exit(status, interruption)))
+            case _Refused(cause):
+                self._retire(child)
+                self._stop_using_workers(cause, display)
+                self._run_in_launcher(job, display, interruption)
+
+    def _retire(self, child: SpawnedChild) -> None:
+        del self._workers[child]
+        child.close()
+
+
+def _leaves_no_state(job: Job, outcome: Outcome) -> bool:
+    """Return whether the worker that has run ``job`` can run another job with the results of a new process.
+
+    A user's class may keep state in its module. Tasks and optimizers must not do so in any case, because with
+    a process per node, the same trainer processes also serve all jobs of a run.
+    """
+    arm = job.arm
+    names = [component.name for kind, component in arm.components.items() if kind != "task"]
+    names += [] if arm.adversaries is None else [arm.adversaries.attack.name]
+    return outcome.state == "done" and not outcome.lost and not any(map(custom_module_name, names))
+
+
+@contextmanager
+def _raise_at_second_signal(interruption: Interruption) -> Iterator[None]:
+    """Raise ``KeyboardInterrupt`` in the block when ``interruption`` records a second signal."""
+    handlers = {signum: signal.getsignal(signum) for signum in INTERRUPT_SIGNALS}
+
+    def handle(signum: int, frame: FrameType | None) -> None:
+        if callable(handler := handlers[signal.Signals(signum)]):
+            handler(signum, frame)
+        if interruption.count > 1:
+            raise KeyboardInterrupt
+
+    try:
+        for signum in handlers:
+            signal.signal(signum, handle)
+        yield
+    finally:
+        for signum, previous in handlers.items():
+            signal.signal(signum, previous)
+
+
+def _list_sources() -> dict[str, tuple[str, int]]:
+    """Return the file and its modification time for each imported module that the user may edit."""
+    sources = {}
+    for name, module in list(sys.modules.items()):
+        file = module_variables(module).get("__file__")
+        if not isinstance(file, str) or "site-packages" in file or name == "__main__":
+            continue
+        if name.startswith("decentral.") or is_users_module(module):
+            with suppress(OSError):
+                sources[name] = os.path.realpath(file), os.stat(file).st_mtime_ns
+    return sources
+
+
+def _digest_task(executor: InlineExecutor, job: Job) -> str:
+    """Return a hash of a short trial training with the task of ``job``, as ``executor`` has loaded it."""
+    with skip_breakpoints():
+        return warm_up(load_task(job.spec.training, executor.tasks), job.spec.training.sgd)[1]
+
+
+# In a worker
+
+
+def serve_jobs(parent: Parent) -> None:
+    """Run the jobs that the launcher sends to this worker, one after another."""
+    executor, setup = InlineExecutor(), _Setup(*parent.receive())
+    is_first = True
+    while True:
+        command = _StartJob(*parent.receive())
+        try:
+            with skip_breakpoints():
+                if is_first:
+                    add_folders(setup.folders)
+                    import_user_modules(setup.imports)
+                    load_script_objects(setup.script_objects)
+                job = _rebuild_job(command, setup, executor)
+        except IMPORT_FAILURES as error:
+            parent.send(_Refused(summarize_error(error.__cause__ or error)))
+            return
+        is_first, table = False, ProgressTable(job.arm.nodes)
+        with _send_rounds(table, parent):
+            outcome = executor.run_as_child(job, ProgressReporter(parent.send, table), parent.interruption)
+        sys.stdout.flush()
+        sys.stderr.flush()
+        parent.send(outcome)
+
+
+def _rebuild_job(command: _StartJob, setup: _Setup, executor: InlineExecutor) -> Job:
+    """Unpickle a job, and check that it has the same code and task as in the launcher.
+
+    Raises:
+        RunFailed: the code or the task differs.
+    """
+    job: Job = deserialize(command.job)
+    for name, source in _list_sources().items():
+        if setup.sources.get(name, source) != source:
+            raise RunFailed(f"{setup.sources[name][0]} has changed since the run started")
+    if command.digest is not None and command.digest != _digest_task(executor, job):
+        raise RunFailed(
+            f"the task {job.arm.data.name} gives other results in a new process; seed the random numbers "
+            "that create its data, and change torch's settings only in the task's own code"
+        )
+    return job
+
+
+@contextmanager
+def _send_rounds(table: ProgressTable, parent: Parent) -> Iterator[None]:
+    """Send the progress in ``table`` to the launcher a few times per second, and when the block ends."""
+    ended = threading.Event()
+
+    def send() -> None:
+        is_last = False
+        while not is_last:
+            is_last = ended.wait(POLL_INTERVAL_S)
+            if updates := list(table.updates()):
+                parent.send(_Rounds(updates))
+
+    thread = threading.Thread(target=send, name="progress", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
