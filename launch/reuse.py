@@ -2,8 +2,8 @@
 
 Each job has an *identity*, a hash of everything that could change a number in its logs: the arm's settings,
 the seed, the contents of its input files, the loaded data, the user's modules, decentral's code, the package
-versions and the processors. Jobs with the same identity have the same results. A job whose results depend on
-wall-clock time has no identity.
+versions, the operating system and the processors. Jobs with the same identity have the same results. A job
+whose results depend on wall-clock time has no identity.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from decentral.launch.hosts.user_modules import Module, list_module_files, locat
 from decentral.launch.run_folder.folder import CHECKPOINTS, LOCK_FILE, TUNING
 from decentral.launch.run_folder.input_files import read_input_files, replace_arm_paths
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest
+from decentral.system import SYSTEM_NAME
 
 _IGNORED_SETTINGS: dict[str, Any] = {
     "name": True,
@@ -47,7 +48,7 @@ _DIFFERENCES = (
     "with different code",
     "with different settings or data",
     "on another kind of processor (with a GPU: on another host)",
-    "with different versions of Python or packages",
+    "with different versions of Python or packages, or on another operating system",
 )
 """How to describe a difference in each of the four hashes that make up an identity."""
 _REAL_TIME_CAUSE = (
@@ -79,7 +80,7 @@ def assign_identities(
         for cause, count in Counter(causes[job.arm.name] for job in jobs if job.arm.name in causes).items():
             note(f"{count} of {len(jobs)} jobs can never be reused, because {cause}")
     code_digests: dict[frozenset[str], str] = {}
-    packages = _hash(software_versions())
+    packages = _hash([software_versions(), SYSTEM_NAME])
 
     def identify(job: Job) -> Job:
         arm = job.arm

@@ -187,7 +187,7 @@ def resolve_run_folder(run: Path, out: Path) -> Path:
     ``run`` can be a path, the name of a folder in ``out``, or the name of an experiment, which selects that
     experiment's newest run in ``out``.
     """
-    if run.exists() or run != Path(run.name):
+    if run.is_dir() or run.is_file() or run != Path(run.name):  # on Windows, devices such as aux exist
         return run
     if (out / run).is_dir():
         return out / run
