@@ -68,3 +68,50 @@ jobs:
       # The tests on emulated hosts are skipped without root. sudo resets the environment, so pass on what is needed.
       - name: Run .ci/run as root
         run: sudo env "PATH=$PATH" "PYTHON=$PYTHON" "PIP_EXTRA_INDEX_URL=$PIP_EXTRA_INDEX_URL" .ci/run
+
+  macos:
+    name: macOS on Apple silicon
+    runs-on: macos-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: |
+            constraints.txt
+            setup.cfg
+      # The runner has more tools than a new Mac. Keep only Python and the commands that macOS ships.
+      - name: Install, and run the default experiment
+        run: PYTHON=$(command -v "$PYTHON") PATH=/usr/bin:/bin:/usr/sbin:/sbin launch/run_cluster.sh
+      - run: tests/run.sh
+      - name: Run, interrupt, resume and report
+        if: ${{ !cancelled() }}
+        run: .venv/bin/pytest tests/platforms -k native
+
+  windows:
+    name: Windows
+    runs-on: windows-latest
+    timeout-minutes: 60
+    steps:
+      # The runner enables symbolic links, but a user's Git does not.
+      - run: git config --global core.symlinks false
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: |
+            constraints.txt
+            setup.cfg
+      - run: python -m pip install --constraint constraints.txt . hypothesis pytest pytest-timeout setuptools
+      - name: Run the default experiment with the installed copy
+        working-directory: ${{ runner.temp }}
+        run: decentral run
+      # tests/support/systems.py lists the tests that run on Windows.
+      - run: python -m pytest -m "not (exhaustive or alone)"
