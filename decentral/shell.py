@@ -34,9 +34,9 @@ def quote_argument(word: str, shell: Shell | None = None) -> str:
     if _PLAIN_ON_WINDOWS.fullmatch(word):
         return word
     if shell == "cmd":
-        # cmd expands %NAME% even inside quotes, so each percent sign is escaped outside of them.
+        # cmd expands %NAME% even inside quotes, so the quotes are interrupted at each percent sign.
         parts = (part and f'"{_escape_quotes(part, 2 * _QUOTE, enclosed=True)}"' for part in word.split("%"))
-        return "^%".join(parts) or 2 * _QUOTE
+        return "%".join(parts) or 2 * _QUOTE
     if shell == "powershell":
         # Version 5 puts a word with spaces in double quotes, but escapes nothing and drops an empty word.
         word = _escape_quotes(word, "\\" + _QUOTE, enclosed=" " in word) or 2 * _QUOTE

@@ -51,6 +51,11 @@ DEFINES_REFERENCE_ROUNDING = sys.platform == "linux"
 HAS_STABLE_HOST_NAME = sys.platform != "darwin"
 """Whether the machine keeps its name while it runs. A Mac takes its name from the network that it joins."""
 
+CERTIFICATE_ADVICE = (
+    'run "Install Certificates.command" in the folder of your Python' if sys.platform == "darwin" else None
+)
+"""What to do if Python cannot verify any server. On a Mac, python.org's Python has no certificates yet."""
+
 # -- the C library
 
 
@@ -259,6 +264,14 @@ def read_change_time_ns(path: str) -> int:
         return max(status.st_ctime_ns, status.st_mtime_ns)
     else:
         return status.st_ctime_ns
+
+
+def escape_file_name(name: str) -> str:
+    """Return ``name`` with escapes such as ``%3A`` for the characters that only Windows forbids in a path."""
+    if sys.platform == "win32":
+        return "".join(f"%{ord(each):02X}" if each in '<>:"\\|?*' or each < " " else each for each in name)
+    else:
+        return name
 
 
 @cache

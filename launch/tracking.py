@@ -35,7 +35,7 @@ from decentral.results.compare import COSTS, STATISTICS, summarize_jobs
 from decentral.results.metrics import aggregate_evaluations
 from decentral.results.read import read_run
 from decentral.results.tables import flatten_settings, format_setting
-from decentral.system import OUTSIDE_TERMINAL, prepare_output, wait_for_pipe
+from decentral.system import OUTSIDE_TERMINAL, escape_file_name, prepare_output, wait_for_pipe
 
 Scores: TypeAlias = Mapping[str, float]
 
@@ -113,7 +113,7 @@ class TensorBoard:
         """
         from torch.utils.tensorboard import SummaryWriter
 
-        folder = str(job.run / "tensorboard" / job.name)
+        folder = str(job.run / "tensorboard" / escape_file_name(job.name))
         self._writer: Any = SummaryWriter(folder, purge_step=0 if job.resumed else None)
         self._settings = job.settings
         self._step = -1

@@ -22,7 +22,7 @@ from urllib.error import URLError
 
 from decentral.data.storage import data_folder, explain_write_errors, file_lock, file_md5
 from decentral.errors import DataError
-from decentral.system import retry_while_in_use
+from decentral.system import CERTIFICATE_ADVICE, retry_while_in_use
 
 _TIMEOUT_S = 30.0
 """The time in seconds after which a download fails if the server sends nothing."""
@@ -91,6 +91,8 @@ class PublishedDataset:
                         advice = (
                             f"download the dataset yourself and put {', '.join(self.files)} into {folder}"
                         )
+                        if CERTIFICATE_ADVICE and "CERTIFICATE_VERIFY_FAILED" in str(error):
+                            advice = f"{CERTIFICATE_ADVICE}, or {advice}"
                         raise DataError(f"cannot download {self.url}: {error}; {advice}") from error
                     folder.mkdir(exist_ok=True)
                     for name in self.files:
