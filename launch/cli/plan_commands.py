@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from decentral import system
 from decentral.errors import ConfigError, PreflightError
 from decentral.launch.cli.options import HOST_OPTIONS, load_chosen_hosts, load_study, with_run_options
 from decentral.launch.cli.output import handle_errors, print_table
@@ -151,7 +152,53 @@ def doctor(
 ) -> None:
     """Check whether an experiment can run on this machine or on your hosts.
 
-    This command does not change anything on the hosts.
+    Without hosts, this command also runs a tiny experiment, and compares it with the reference results. It
+    does not change anything on this machine or on the hosts.
+    """
+    hosts = load_chosen_hosts(context)
+    study = load_study(context.params)
+    if hosts is None and not system.CAN_RUN_AGENT:
+        _examine_for_inline_jobs(study)
+    else:
+        _examine_hosts(study, hosts, send_data=send_data, all_pairs=all_pairs, write_network=write_network)
+    if hosts is None:
+        _check_reference_results()
+    where = "this machine" if hosts is None else f"these {len(hosts.hosts)} hosts"
+    typer.echo(f"all checks passed: {study.experiment.name} can run on {where}")
+
+
+def _examine_for_inline_jobs(study: Study) -> None:
+    """Print this machine's resources, and raise ``PreflightError`` if they do not suffice for inline jobs."""
+    from decentral.installed import RUNS
+    from decentral.launch.hosts.doctor import MACHINE_HEADER, machine_row
+    from decentral.launch.hosts.requirements import check_inline_jobs
+
+    facts = system.collect_local_facts(RUNS)
+    print_table(MACHINE_HEADER, [machine_row(facts)])
+    if problems := check_inline_jobs(study.jobs, facts):
+        raise PreflightError("\n".join([f"{study.experiment.name} cannot run on this machine:", *problems]))
+
+
+def _check_reference_results() -> None:
+    """Run the reference experiment, and print how it ran and whether it gave the stored results."""
+    from decentral.launch.hosts import doctor, reference_run
+
+    typer.echo("running a tiny experiment to compare it with the reference results", err=True)
+    run = reference_run.run_reference()
+    typer.echo("\n".join(["", *doctor.describe_abilities(run.executor, compiled=run.compiled)]))
+    print_table(reference_run.STAGES_HEADER, [*reference_run.compare_stages(run.results).items()])
+    typer.echo("\n".join(reference_run.explain_results(run)))
+
+
+def _examine_hosts(
+    study: Study, chosen: Hosts | None, *, send_data: bool, all_pairs: bool, write_network: Path | None
+) -> None:
+    """Print the facts of the ``chosen`` hosts, or of this machine, and of the network between the hosts.
+
+    The other arguments are the options of ``doctor``.
+
+    Raises:
+        PreflightError: the experiment cannot run on these hosts.
     """
     from decentral.data.storage import data_folder
     from decentral.launch.executors.cluster import LOCALHOST
@@ -160,9 +207,7 @@ def doctor(
     from decentral.launch.hosts.user_modules import find_user_modules
     from decentral.launch.plan.plan import check_hosts
 
-    hosts = load_chosen_hosts(context) or LOCALHOST
-    study = load_study(context.params)
-    name = study.experiment.name
+    hosts, name = chosen or LOCALHOST, study.experiment.name
     eligible_hosts = check_hosts(study.jobs, hosts)
     if write_network is not None:
         measured_network.check_hosts(hosts)
@@ -203,5 +248,3 @@ def doctor(
     )
     if task := doctor.find_task_with_download(study.jobs):
         typer.echo(f"the data folders for {task} exist, but their contents were not checked")
-    where = "this machine" if hosts is LOCALHOST else f"these {len(hosts.hosts)} hosts"
-    typer.echo(f"all checks passed: {name} can run on {where}")

@@ -12,6 +12,8 @@ from itertools import permutations
 from math import inf
 from typing import Any, TypeAlias
 
+from decentral import system
+from decentral.compiler.cpu_support import unsupported_cpu_reason
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.deploy import CODE, MAX_PARALLEL_HOSTS, PACKAGES, DeploymentPlan, plan_host
@@ -33,6 +35,7 @@ HOSTS_HEADER = (
     *("host", "answers", "user", "Python", "packages", "code", "cores", "memory", "disk", "descriptors"),
     *("listens on", "free ports", "clock"),
 )
+MACHINE_HEADER = ("system", "processor", "Python", "cores", "memory", "disk")
 ROUTES_HEADER = ("from", "to", "round trip", "rate")
 
 
@@ -229,6 +232,30 @@ def _format_host_cells(report: HostReport, software: Software) -> Iterator[str]:
     free = facts["ports_free"]
     yield "any" if plan.host.ports is None else "-" if free is None else f"{free} of {plan.host.ports}"
     yield "{:+.3f} ± {:.3f} s".format(*report.clock_offset_s)
+
+
+def machine_row(facts: Mapping[str, Any]) -> list[str]:
+    """Return the cells of ``MACHINE_HEADER`` for this machine, which has the given ``facts``."""
+    names = system.SYSTEM_NAME, facts["cpu"], facts["versions"]["python"], str(facts["cores"])
+    return [*names, format_bytes(facts["memory_available"]), format_bytes(facts["disk_free"])]
+
+
+def describe_abilities(default_executor: str, *, compiled: bool) -> Iterator[str]:
+    """Yield lines that say which executors this machine has, and whether it compiles training steps.
+
+    The arguments say how the reference experiment has run.
+    """
+    others = (
+        "Both executors are available."
+        if system.CAN_RUN_AGENT
+        else "A process per node needs Linux: use WSL on Windows, or Linux hosts with --hosts."
+    )
+    yield f"The default executor is {default_executor}. {others}"
+    if compiled:
+        yield "Training steps can be compiled."
+    else:
+        cause = unsupported_cpu_reason() or "this machine"
+        yield f"Training steps cannot be compiled for {cause}. torch trains the models, which is slower."
 
 
 def _describe_packages(report: HostReport, software: Software) -> str:

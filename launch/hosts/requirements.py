@@ -110,6 +110,12 @@ def check_local_resources(
             raise PreflightError(problem)
 
 
+def check_inline_jobs(jobs: Iterable[JobSpec], facts: Facts) -> list[str]:
+    """Return one message for each resource that a machine with these ``facts`` lacks for inline ``jobs``."""
+    problems = (_check_memory_and_descriptors(job, job.arm.nodes, facts, inline=True) for job in jobs)
+    return list(dict.fromkeys(chain(*problems)))
+
+
 def _check_memory_and_descriptors(
     job: JobSpec, nodes: int, host_facts: Facts, *, inline: bool = False
 ) -> Iterator[str]:
