@@ -39,6 +39,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     from decentral.launch.experiment.sweep import tuned_scenario_notes
     from decentral.launch.plan.data_checks import check_with_data, study_notes, target_note
     from decentral.launch.plan.engine_choice import choose_engines, describe_engines, fallback_notes
+    from decentral.launch.plan.executor_choice import choose_executor, describe_default_executor
     from decentral.launch.plan.plan import (
         PLAN_HEADER,
         PLAN_LEGEND,
@@ -50,7 +51,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     )
     from decentral.launch.plan.privacy_checks import describe_privacy
 
-    executor, eligible_hosts = params["executor"], list[str]()
+    executor, eligible_hosts = choose_executor(params["executor"], hosts), list[str]()
     check_with_data(study, executor)
     if hosts is not None:
         eligible_hosts = check_hosts(study.jobs, hosts, params["spread"], inline=executor == "inline")
@@ -67,7 +68,8 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     engines = choose_engines(study.jobs)
     for line in describe_engines(study.jobs, engines):
         typer.echo(line)
-    typer.echo(describe_processes(study, executor))
+    for line in (*describe_default_executor(hosts), describe_processes(study, executor)):
+        typer.echo(line)
     if hosts is not None:
         _show_hosts(study, hosts, eligible_hosts)
     tuning_notes = [] if study.tuning is None else tuned_scenario_notes(study.experiment)
