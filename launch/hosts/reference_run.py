@@ -54,8 +54,8 @@ _CONSEQUENCES = {
         "than on other machines. Compare only averages over several seeds with results from elsewhere."
     ),
     "initial weights": (
-        "torch draws other initial weights here. Your results are valid, but they will differ from results "
-        "from elsewhere, at most as two seeds differ."
+        "torch draws other initial weights here. Your results are valid, but they may differ from results "
+        "from elsewhere as much as the results of two seeds do."
     ),
     "timing": (
         "The emulated times or the messages differ, so all results will differ from results from elsewhere."

@@ -12,7 +12,8 @@ from decentral.launch.hosts import reference_results
 from decentral.launch.hosts.reference_run import run_reference
 from decentral.training.initialization import is_reference_platform
 
-_HEADER = '''"""The results that ``decentral doctor`` expects. ``python -m tests.regression.doctor`` writes this file."""
+_HEADER = '''\
+"""The results that ``decentral doctor`` expects. ``python -m tests.regression.doctor`` writes this file."""
 
 from typing import Any
 
