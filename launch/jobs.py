@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from decentral.launch.reuse import recheck_identity
 from decentral.launch.run_folder.checkpoints import Checkpoint, find_latest_checkpoint
 from decentral.launch.run_folder.folder import LOCK_FILE, FolderLock, JobFolder
 from decentral.launch.run_folder.manifest import Job, Manifest, Outcome
+from decentral.system import retry_while_in_use
 
 _WRITE_PAUSE_FACTOR = 20
 """The minimum pause between manifest writes, as a multiple of the CPU time that the last write took."""
@@ -149,7 +151,9 @@ class JobScheduler:
         if outcome.distrust:
             display.note(f"NOT TRUSTWORTHY: {job.spec.name}: {'; '.join(outcome.distrust)}")
         self._unwritten.append((job, outcome, wall_s))
-        if outcome.state == "failed" and not _can_run_other_jobs(outcome, job):
+        if outcome.state == "interrupted" or (
+            outcome.state == "failed" and not _can_run_other_jobs(outcome, job)
+        ):
             self._waiting.clear()
 
     def _update_manifest(self, *, force: bool = False) -> None:
@@ -300,7 +304,7 @@ def _move_files_aside(folder: JobFolder) -> Path | None:
     try:
         backup.mkdir()
         for path in written:
-            path.rename(backup / path.name)
+            retry_while_in_use(partial(path.rename, backup / path.name))
         sync_path(folder.path)
     except OSError as error:
         raise make_write_error(backup, error) from error

@@ -212,9 +212,14 @@ class Connection(Generic[IncomingT, OutgoingT]):
             self.pending = 0
 
     @property
+    def silent_s(self) -> float:
+        """The seconds since the last data or heartbeat was read from the other end."""
+        return time.monotonic() - self._last_read_s
+
+    @property
     def timed_out(self) -> bool:
         """Whether the other end has sent nothing, not even a heartbeat, for ``HEARTBEAT_TIMEOUT_S``."""
-        if time.monotonic() - self._last_read_s <= HEARTBEAT_TIMEOUT_S:
+        if self.silent_s <= HEARTBEAT_TIMEOUT_S:
             return False
         # This process may have been too busy to read, so check for unread data.
         return not wait([self.fileno()], 0)
@@ -228,10 +233,10 @@ class Connection(Generic[IncomingT, OutgoingT]):
             RunFailed: the stream contains something other than valid control messages.
         """
         chunk = os.read(self._incoming, _READ_BYTES)
-        self._last_read_s = time.monotonic()
         if not chunk:
             self.ended = True
             return []
+        self._last_read_s = time.monotonic()
         if self._noise is not None:
             chunk = self._skip_to_preamble(self._noise + chunk)
         try:

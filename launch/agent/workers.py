@@ -112,6 +112,7 @@ class WorkerGroup:
         # Skip this during shutdown: ``stop`` wakes stopped workers, which would look like a recovery.
         if self._kill_at_ms is None and now_ms() >= self._next_stall_check_ms:
             self._next_stall_check_ms = now_ms() + int(STALL_CHECK_INTERVAL_S * 1000)
+            self.progress_table.record_check()
             cpu_s = 0.0
             for number, child in self._children.items():
                 cpu_s += self._check_for_stall(child.pid, number, self.progress_table.round(number))

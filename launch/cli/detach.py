@@ -26,6 +26,7 @@ import typer
 
 from decentral import system
 from decentral.errors import ConfigError, DecentralError, Interrupted, PreflightError, format_problem
+from decentral.launch.cli.options import check_options
 from decentral.launch.cli.output import handle_errors, program_command
 from decentral.shell import format_command
 
@@ -50,6 +51,7 @@ def detachable(command: Callable[..., None]) -> Callable[..., None]:
         if not options["detach"]:
             command(context=context, **options)
         elif os.environ.pop(_IS_LAUNCHER, None) is None:
+            check_options(context)
             _start_launcher(context.params)
         else:
             launcher, exit_code = _BackgroundLauncher(), DecentralError.exit_code

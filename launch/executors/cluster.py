@@ -13,10 +13,12 @@ from itertools import count
 from typing import Any
 
 from decentral.errors import ConfigError, Interrupted, PreflightError, RunFailed
+from decentral.installed import docs_page_path
 from decentral.launch import protocol
 from decentral.launch.executors.agent_connection import AgentConnection
 from decentral.launch.executors.executor import Executor, outcome_from_error, wait_readable
 from decentral.launch.executors.job_loop import HostConsistency, JobLoop, check_wall_clock_fidelity
+from decentral.launch.executors.launcher_absence import AbsenceDetector
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.hosts import DEFAULT_FOLDER, Host, Hosts
 from decentral.launch.hosts.placement import place_job
@@ -94,6 +96,9 @@ class ClusterExecutor(Executor):
         self._problems: list[str] = []
         """The reasons why some hosts cannot be used. They are kept because several jobs may need them."""
         self._heartbeat = ExitStack()
+        self._absence: AbsenceDetector | None = None
+        self._absence_cause: str | None = None
+        """Why the hosts have lost contact with the launcher, if they have. No job can start afterwards."""
         self._job_numbers = count(1)
         self._running: dict[int, JobLoop] = {}
 
@@ -145,8 +150,10 @@ class ClusterExecutor(Executor):
                 )
             )
         if remote := [connection for connection in self._connections.values() if connection.remote]:
+            absence = self._absence = AbsenceDetector()
 
             def beat() -> None:
+                absence.tick()
                 for connection in remote:
                     connection.send_heartbeat()
 
@@ -160,7 +167,7 @@ class ClusterExecutor(Executor):
         Raises:
             PreflightError: the agent process of some hosts could not be started or did not answer in time.
                 The message names each host and the reason.
-            Interrupted: the user interrupted the run.
+            Interrupted: the user interrupted the run, or the hosts gave up while this machine was asleep.
         """
         self.start(interruption)
         signals = [] if interruption is None else [interruption]
@@ -193,6 +200,10 @@ class ClusterExecutor(Executor):
                 f"host {connection.name}: its agent {connection.describe_exit()}; try decentral doctor"
             )
         if self._problems:
+            # Hosts that are still starting are silent anyway, so only a pause of the launcher is evidence.
+            broken = [each for each in self._connections.values() if each.remote and each.ended]
+            if self._absence is not None and (cause := self._absence.explain(broken[:1])) is not None:
+                raise Interrupted(cause)
             raise PreflightError("\n".join(self._problems))
         return {
             name: {**connection.facts, "remote": connection.remote}
@@ -265,6 +276,8 @@ class ClusterExecutor(Executor):
         ):
             self._poll(display, interruption)
         try:
+            if self._absence_cause is not None:
+                raise Interrupted(self._absence_cause)
             self._drop_lost_hosts(job, display)
             hosts = self._pick_host(job.spec) if self._one_host_per_job else self._hosts
             host_facts = self.wait_for_hosts(interruption)
@@ -309,6 +322,7 @@ class ClusterExecutor(Executor):
         for connection in connections:
             if connection in ready and not connection.ended:
                 self._read_messages(connection)
+        self._check_for_absence([connection for connection in connections if connection.remote], display)
         starting = any(loop.starting for loop in self._running.values())
         for loop in self._running.values():
             loop.poll(busy=starting)
@@ -326,6 +340,22 @@ class ClusterExecutor(Executor):
                 del self._running[number]
                 self._ended_jobs.append((loop.job, self._finalize_outcome(loop.job, loop.finish())))
         display.tick()
+
+    def _check_for_absence(self, remote: Sequence[AgentConnection], display: Progress) -> None:
+        """Interrupt all jobs if this machine is the reason why a connection in ``remote`` has broken."""
+        if self._absence is None or (cause := self._absence.explain(remote)) is None:
+            return
+        self._absence_cause = cause
+        display.note(
+            f"NOTE: {cause}. Resume the run to continue it. {docs_page_path('hosts.md')} shows how to keep a "
+            'long run alive, under "Run for days".'
+        )
+        for loop in self._running.values():
+            loop.abandon(cause)
+        for connection in remote:
+            connection.close_input()  # notify all agents before waiting for the first
+        for connection in remote:
+            connection.abort("has lost contact with the launcher")
 
     def _read_messages(self, connection: AgentConnection) -> None:
         loops = list(self._running.values())

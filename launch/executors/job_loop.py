@@ -193,6 +193,21 @@ class JobLoop:
                 for connection in connections:
                     self.lose_agent(connection, "was stopped by the user")
 
+    def abandon(self, cause: str) -> None:
+        """Interrupt the job because the other machines have lost contact with the launcher.
+
+        The hosts and their nodes do not count as lost. Nodes on this machine stop as after Ctrl-C.
+        """
+        remote = [name for name, connection in self._connections.items() if connection.remote]
+        is_affected = self._supervisor.state == "running" or not self._active_hosts.isdisjoint(remote)
+        with self._abort_on_write_error():
+            for name in remote:
+                del self._connections[name]
+                self._active_hosts.discard(name)
+                self._display.update_host(name, "stopped", 0)
+            if is_affected:
+                self._send_orders(self._supervisor.abandoned(cause))
+
     def finish(self) -> Outcome:
         """Tell the hosts to discard their state for this job, which has ended. Return the job's outcome."""
         with suppress(OSError):  # a read-only disk must not change the outcome here

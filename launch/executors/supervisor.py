@@ -234,6 +234,15 @@ class Supervisor:
         self.cause, self.exit_code = "interrupted by the user", Interrupted.exit_code
         return [Stop(INTERRUPT_GRACE_MS)]
 
+    def abandoned(self, cause: str) -> list[Order]:
+        """Interrupt the job because its hosts have lost contact with the launcher, as ``cause`` explains.
+
+        This replaces any earlier outcome. A failure that was reported in the meantime is only a consequence,
+        and the results of a finished job may not have arrived.
+        """
+        self.state, self.cause, self.exit_code = "interrupted", cause, Interrupted.exit_code
+        return [Stop(INTERRUPT_GRACE_MS)]
+
     def _handle_lost_workers(self, numbers: Sequence[int], detail: str, cause: str) -> list[Order]:
         """Handle the failure of the processes ``numbers``: continue without them if allowed, or else fail the
         job.

@@ -164,6 +164,10 @@ def redirect_output(log: Path) -> None:
     os.close(fd)
 
 
+MIN_SUSPENSION_S = 5.0
+"""A job counts as suspended if its parent process has not checked on it for this many seconds."""
+
+
 class ProgressTable:
     """A table in shared memory in which each node of a host records its finished rounds and its last loss.
 
@@ -180,6 +184,8 @@ class ProgressTable:
         self._rows["loss"] = math.nan
         self._reported_rounds = np.zeros(workers, dtype=np.int64)
         self._last_busy_s = np.frombuffer(mmap.mmap(-1, 8), dtype="<f8")
+        self._last_check_s = np.frombuffer(mmap.mmap(-1, 8), dtype="<f8")
+        self._excused_check_s = 0.0
 
     def record(self, worker: int, round_: int, train_loss: float | None) -> None:
         """Record a worker's finished rounds and training loss. Only that worker may write its row."""
@@ -192,8 +198,22 @@ class ProgressTable:
         """
         self._last_busy_s[0] = time.monotonic()
 
+    def record_check(self) -> None:
+        """Record that the process that created the table is running. Call this about once per second.
+
+        After a long gap, the whole job was probably suspended. That time does not count as idle.
+        """
+        if self._last_check_s[0] and time.monotonic() - self._last_check_s[0] > MIN_SUSPENSION_S:
+            self.record_busy()
+        self._last_check_s[0] = time.monotonic()
+
     def idle_s(self) -> float:
         """Return the seconds since any process of the job, on any host, was last seen computing."""
+        # After a suspension, a node may run before its parent does. Give the parent one chance to notice.
+        last_check_s: float = self._last_check_s[0]
+        if last_check_s != self._excused_check_s and time.monotonic() - last_check_s > MIN_SUSPENSION_S:
+            self._excused_check_s = last_check_s
+            return 0.0
         last_busy_s: float = self._last_busy_s[0]
         return time.monotonic() - last_busy_s
 

@@ -17,6 +17,7 @@ import psutil
 
 from decentral.errors import ConfigError, RunFailed, format_ranges
 from decentral.files.event_log import read_json, read_last_event
+from decentral.files.names import list_files
 from decentral.launch.progress.display import LIVE_FILE, LIVE_VERSION, format_duration, format_round_range
 from decentral.launch.run_folder.folder import TUNING, JobFolder, resolve_run_folder
 from decentral.launch.run_folder.launcher_files import (
@@ -396,7 +397,7 @@ def _read_logged_rounds(status: RunStatus, entry: dict[str, Any]) -> list[int]:
     ``entry`` is the job's record in the run's manifest.json. A node is omitted if its last line has no round
     number.
     """
-    last = map(read_last_event, (status.folder / entry["folder"] / "nodes").glob("*.jsonl"))
+    last = map(read_last_event, list_files(status.folder / entry["folder"] / "nodes", "*.jsonl"))
     return [int(event["round"]) for event in last if "round" in event]
 
 
@@ -424,13 +425,13 @@ def log_files(status: RunStatus, source: str | None) -> list[Path]:
     launcher_logs = [] if status.detached is None else [status.detached.log]
     if source is None and launcher_logs:
         with suppress(ConfigError):  # no job has started yet
-            return [*sorted(_current_job(status).log("x").parent.glob("*.log")), *launcher_logs]
+            return [*list_files(_current_job(status).log("x").parent, "*.log"), *launcher_logs]
         return launcher_logs
     folder, running = _current_job(status), status.current_job
-    hosts = {path.stem: path for path in sorted(folder.log("x").parent.glob("*.log"))}
+    hosts = {path.stem: path for path in list_files(folder.log("x").parent, "*.log")}
     if source is None:
         return list(hosts.values())
-    nodes = {str(int(path.stem)): path for path in sorted(folder.node_log(0).parent.glob("*[0-9].jsonl"))}
+    nodes = {str(int(path.stem)): path for path in list_files(folder.node_log(0).parent, "*[0-9].jsonl")}
     files = {"observer": folder.metrics, "timekeeper": folder.network, **nodes, **hosts}
     if folder.server_log.exists():
         files["server"] = folder.server_log
