@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -82,7 +83,7 @@ from decentral.launch.run_folder.input_files import (
 )
 from decentral.launch.run_folder.launcher_files import top_level_folder
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest, Outcome, get_code_versions
-from decentral.system import CAN_FORK_AFTER_TORCH, collect_local_facts
+from decentral.system import CAN_FORK, CAN_FORK_AFTER_TORCH, OUTSIDE_TERMINAL, collect_local_facts
 
 if TYPE_CHECKING:
     from decentral.launch.executors.cluster import ClusterExecutor
@@ -660,13 +661,15 @@ def reporter(folder: Path, display: Progress | None = None) -> Iterator[Callable
     """
     command = [sys.executable, "-P", "-m", "decentral.results.report", str(folder)]
     with ExitStack() as stack:
-        start_process = cache(lambda: stack.enter_context(spawn(command, env=os.environ | ENVIRONMENT)))
+        start_process = cache(lambda: stack.enter_context(_start_report_process(command)))
         if display is not None:
             display.add_view(_AfterFirstRound(start_process))
 
         def write() -> TerminalSummary:
             process = start_process()
-            output, _ = process.communicate(b"now\n")
+            output, errors = process.communicate(b"now\n")
+            if errors:
+                print(errors.decode(errors="replace"), end="", file=sys.stderr)
             if process.returncode == PreflightError.exit_code:
                 raise PreflightError(output.decode().rstrip())
             if process.returncode:
@@ -676,6 +679,17 @@ def reporter(folder: Path, display: Progress | None = None) -> Iterator[Callable
             return headings, rows, answer
 
         yield write
+
+
+def _start_report_process(command: list[str]) -> subprocess.Popen[bytes]:
+    """Start the process that writes the report. Ctrl-C in the terminal does not reach it."""
+    env = os.environ | ENVIRONMENT
+    if CAN_FORK:  # the process forks others to draw the figures, and all of them must end with the launcher
+        return spawn(command, env=env)
+    # If the launcher dies, the process ends when it finds its input closed, or when the report is written.
+    # On Windows, it has another console, so its errors need a pipe.
+    pipe = subprocess.PIPE
+    return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=env, **OUTSIDE_TERMINAL)
 
 
 def _raise_unless_done(outcome: Outcome, folder: RunFolder, suffix: str = "") -> None:
