@@ -552,7 +552,7 @@ def find_shell() -> Shell:
             "pwsh.exe": "pwsh",
             "bash.exe": "posix",
         }
-        with suppress(psutil.Error):
+        with suppress(psutil.Error, OSError):  # psutil passes on the errors that it does not know
             for parent in psutil.Process().parents():
                 if shell := shells.get(parent.name().lower()):
                     return shell
