@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from functools import partial
 from pathlib import Path
@@ -22,6 +21,7 @@ from decentral.launch.cli.options import (
 )
 from decentral.launch.cli.output import handle_errors, ignore_output_errors, program_command
 from decentral.launch.cli.run_commands import launch
+from decentral.shell import format_command
 
 if TYPE_CHECKING:
     from decentral.launch.repeat import Comparison
@@ -79,7 +79,7 @@ def repeat(
     except DecentralError as error:
         if error.run_folder is not None:
             words = [*program_command(), "repeat", str(original), "--compare", str(error.run_folder)]
-            error.add_note(f"{shlex.join(words)}  # compares the finished jobs")
+            error.add_note(format_command(words, "compares the finished jobs"))
         raise
     typer.echo(f"repetition: {repetition}")
     _show_verdict(compare_repetition(original, repetition))
