@@ -134,8 +134,8 @@ _CASES = [
     Case("compiled_scheduler", {**_EPIDEMIC, **_COSINE}),
     Case("compiled_batchnorm", {**_DIVSHARE, **_BATCHNORM}),
     Case("compiled_cnn", {**_EPIDEMIC, **_CNN}),
-    Case("compiled_digits", {**_DIVSHARE, **_DIGITS}, Match.LIBRARIES, _NONSMOOTH_TOLERANCE),
-    Case("compiled_cifar", {**_EPIDEMIC, **_CIFAR}, Match.LIBRARIES, _NONSMOOTH_TOLERANCE),
+    Case("compiled_digits", {**_DIVSHARE, **_DIGITS}, tolerance=_NONSMOOTH_TOLERANCE),
+    Case("compiled_cifar", {**_EPIDEMIC, **_CIFAR}, tolerance=_NONSMOOTH_TOLERANCE),
     # The batched engine
     _with_torch("batched_momentum", {**_DIVSHARE, **_MOMENTUM, "train.weight_decay": 0.01}),
     _with_torch("batched_cnn", {**_EPIDEMIC, **_CNN}, tolerance=_NONSMOOTH_TOLERANCE),
@@ -164,7 +164,7 @@ _CASES = [
     Case(
         "privacy_noise",
         {**_DPSGD, "privacy": {"every": 3, "noise": 0.1, "clip_norm": 0.05, "delta": 1e-3}},
-        Match.LIBRARIES,  # The norm of the update comes from BLAS.
+        Match.LIBRARIES,  # numpy's normal numbers use the system's math library in their tails.
     ),
     Case("sign_flip", {**_EPIDEMIC, "adversaries": {"count": 1, "attack": "sign_flip"}}),
     Case("backdoor", {**_EPIDEMIC, **_CNN, "adversaries": {"count": 2, "attack": "backdoor"}}),

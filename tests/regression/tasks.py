@@ -1,7 +1,7 @@
 """Custom tasks of the regression runs. The file is copied next to the experiment, as a user's file would be.
 
-Data and initial weights are integers divided by a power of two. They are the same on every platform, whereas
-torch's own initialization depends on the CPU's instruction set in the last bit.
+Data and initial weights are integers divided by a power of two. They are the same on every platform and with
+every version of torch. The cases with digits and CIFAR-10 cover torch's own initialization.
 """
 
 import numpy as np
