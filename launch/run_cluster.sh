@@ -2,15 +2,15 @@
 # Runs an experiment; sets up .venv in this checkout on first use. Works from any directory.
 #
 #   launch/run_cluster.sh [EXPERIMENT] [--set key=value ...] [--seeds 1,2,3] [--out DIR]
-#                         [--executor processes|inline] [--strict] [--dry-run [--predict]]
+#                         [--executor processes|inline] [--strict] [--detach] [--dry-run [--predict]]
 #                         [--hosts FILE | --slurm | --ray ADDRESS] [--spread runs|nodes] [--send-data] [--part I/N]
-#   launch/run_cluster.sh --resume RUN [--hosts FILE | --slurm | --ray ADDRESS] [--send-data] [--strict]
+#   launch/run_cluster.sh --resume RUN [--hosts FILE | --slurm | --ray ADDRESS] [--send-data] [--strict] [--detach]
 #
 # EXPERIMENT is a file, or the name of a file in launch/experiments/. Without it, the default comparison runs.
 # --hosts runs the experiment over ssh on the machines in FILE, which is a list of names or a TOML file. The code
 # and missing packages are copied to the hosts. A host needs the launcher's Python version, or access to a package
 # index. Datasets are copied only with --send-data. --slurm uses the current allocation of salloc; for sbatch, use
-# cluster.sbatch. --resume continues a run that was stopped.
+# cluster.sbatch. --resume continues a run that was stopped. --detach lets the run continue in the background.
 #
 # PYTHON selects the Python for .venv (3.11 or newer). bootstrap.sh describes what pip installs, and from where.
 # Exit codes: 0 done, 2 wrong usage or configuration, 3 a requirement is not met, 4 a node or host failed,
