@@ -128,6 +128,7 @@ def test_first_example_takes_at_most_25_lines() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.filterwarnings("ignore")  # peft's warnings are not under test
+@pytest.mark.linux
 def test_custom_models_match_inline_on_processes_and_after_a_kill(tmp_path: Path) -> None:
     pytest.importorskip("peft")
     experiment = next(iter(re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)))

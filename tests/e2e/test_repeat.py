@@ -132,6 +132,7 @@ def test_only_needed_files_are_copied(original: Path) -> None:
     assert not any("sha256" in file for file in read_manifest(original)["code"]["omitted"])
 
 
+@pytest.mark.linux
 def test_a_moved_run_and_its_repetition_are_repeated(run: Path, tmp_path: Path) -> None:
     before = read_files(run)
     write_files(tmp_path, {"method.py": "raise SystemExit(99)", "a/graph.edges": "not a graph"})
@@ -335,6 +336,7 @@ TASK = task(model=lambda: nn.Linear(4, 2), train=(x[:30], y[:30]), test=(x[30:],
 
 
 @pytest.mark.exhaustive
+@pytest.mark.linux
 def test_a_custom_task_and_optimizer_are_repeated_on_a_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -39,6 +39,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> Results:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("agents", [1, 2])
+@pytest.mark.linux
 def test_processes_are_bit_identical_to_inline(agents: int, expected: Results, tmp_path: Path) -> None:
     (tmp_path / "hosts.toml").write_text(HOSTS)
     arguments = ("--hosts", tmp_path / "hosts.toml", "--spread", "nodes") if agents == 2 else ()
@@ -58,6 +59,7 @@ def test_synchronous_arm_is_bit_identical_in_wall_clock_time(expected: Results, 
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_host_problems_are_reported_before_a_run_folder_is_created(tmp_path: Path) -> None:
     (tmp_path / "hosts.toml").write_text(HOSTS.replace("127.0.0.2", "192.0.2.7"))
     with Run(tmp_path, short_experiment(), "--hosts", tmp_path / "hosts.toml") as run:
@@ -219,6 +221,7 @@ def test_disk_that_fills_up_during_a_run_is_reported(small_disk: Path, tmp_path:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.linux
 def test_a_full_disk_and_an_impossible_folder_are_refused_at_the_start(
     small_disk: Path, tmp_path: Path
 ) -> None:

@@ -184,6 +184,7 @@ assert "rename one" in refusal(run, "a/exp", set={"algorithm": sys.modules["meth
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_agents_search_pythonpath_in_the_order_of_the_launcher(tmp_path: Path) -> None:
     write_project(tmp_path / "later", "from utils import VALUE", {"utils.py": "VALUE = 'later'"})
     write_files(tmp_path, {"library/utils.py": "VALUE = 'library'", "a/exp.toml": EXPERIMENT})

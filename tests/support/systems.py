@@ -24,9 +24,20 @@ IS_LINUX = SYSTEM_NAME == "Linux"
 IS_WINDOWS = SYSTEM_NAME == "Windows"
 
 LINUX_PATHS = (
+    "differential/test_executors.py",
+    "e2e/test_installed.py",
+    "e2e/test_regression.py",
     "integration",
     "lab",
     "unit/launch/agent",
+    "unit/launch/hosts/test_deploy.py",
+    "unit/launch/hosts/test_extra_packages.py",
+    "unit/launch/hosts/test_other_platforms.py",
+    "unit/launch/hosts/test_slurm.py",
+    "unit/launch/hosts/test_transfer.py",
+    "unit/launch/hosts/test_user_modules.py",
+    "unit/launch/process/test_core_pinning.py",
+    "unit/launch/test_protocol.py",
     "unit/launch/worker",
     "unit/transport",
 )
@@ -37,9 +48,10 @@ WINDOWS_PATHS = (
     "e2e/test_checkout_without_links.py",
     "unit/checkpoint",
     "unit/clock",
-    "unit/compiler",
     "unit/network",
     "unit/privacy",
+    "unit/test_shell.py",
+    "unit/test_system.py",
     "unit/topologies",
     "unit/topology",
 )

@@ -165,6 +165,7 @@ def build_small() -> dict[str, AnyArray]:
     return {"inputs": np.arange(12, dtype=np.uint8).reshape(3, 4), "labels": np.array([2, 0, 1])}
 
 
+@pytest.mark.linux
 def test_mapped_arrays_are_files_and_read_only() -> None:
     built = storage.load_cached_arrays("small-v1", build_small)
     again = storage.load_cached_arrays("small-v1", lambda: pytest.fail("built twice"))
@@ -176,6 +177,7 @@ def test_mapped_arrays_are_files_and_read_only() -> None:
     assert str(storage.cache_folder() / "small-v1" / "inputs.npy") in maps
 
 
+@pytest.mark.linux
 def test_two_processes_build_the_same_key_once(tmp_path: Path) -> None:
     fork = multiprocessing.get_context("fork")
     ready, log = fork.Barrier(2), tmp_path / "builds"
@@ -198,6 +200,7 @@ def test_two_processes_build_the_same_key_once(tmp_path: Path) -> None:
     assert len(log.read_text().splitlines()) == 1
 
 
+@pytest.mark.linux
 def test_cache_is_rebuilt_after_a_crash_while_writing(monkeypatch: pytest.MonkeyPatch) -> None:
     def die(*_: object, **__: object) -> None:
         os._exit(7)

@@ -280,6 +280,7 @@ def test_parts_and_reuse_name_runs_that_can_never_be_reused(tmp_path: Path) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["inline", "processes", "reused"])
+@pytest.mark.linux
 def test_results_are_synced_before_the_manifest_lists_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
@@ -306,6 +307,7 @@ def test_results_are_synced_before_the_manifest_lists_them(
     assert synced[-1] == run
 
 
+@pytest.mark.linux
 def test_job_fails_if_fsync_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(descriptor: int) -> None:
         if Path(f"/proc/self/fd/{descriptor}").readlink().suffix == ".npy":

@@ -177,6 +177,7 @@ class TestChild:
         assert out == payload
         assert int((tmp_path / "log").read_text()) == child.pid
 
+    @pytest.mark.linux
     def test_spawn_needs_no_system_tools_and_ignores_no_extra_signals(
         self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
     ) -> None:

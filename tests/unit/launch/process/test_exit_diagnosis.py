@@ -158,6 +158,7 @@ def test_out_of_memory_exceptions_are_recognized(error: BaseException, memory: b
 @pytest.mark.parametrize(
     "allocation", ["numpy.zeros(1 << 40, dtype=numpy.int8)", "torch.empty(1 << 40)", "bytes(1 << 40)"]
 )
+@pytest.mark.linux
 def test_real_allocation_failures_report_the_address_space_limit(allocation: str) -> None:
     """Under ``ulimit -v``, the errors of NumPy, torch and Python are recognized and name the limit."""
     program = f"""

@@ -275,6 +275,7 @@ def synced(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return events
 
 
+@pytest.mark.linux
 def test_last_two_complete_checkpoints_are_kept(tmp_path: Path, synced: list[str]) -> None:
     """Files from other hosts are synced before old checkpoints are removed.
 
@@ -294,6 +295,7 @@ def test_last_two_complete_checkpoints_are_kept(tmp_path: Path, synced: list[str
     assert needed <= set(synced[: synced.index("-")])
 
 
+@pytest.mark.linux
 def test_logs_are_synced_before_their_checkpoint_files(tmp_path: Path, synced: list[str]) -> None:
     folder = JobFolder(tmp_path / "job")
     run(arm(nodes=4, checkpoint={"every": 2}, network={"name": "star", "settings": {}}), folder.path)
