@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 SYSTEM_NAME = {"linux": "Linux", "darwin": "macOS", "win32": "Windows"}.get(sys.platform, sys.platform)
 """The name of this operating system, for messages."""
 
+# -- what this system can do
+
 CAN_FORK = sys.platform == "linux"
 """Whether a process can safely continue after a fork. On macOS, system libraries crash in the child."""
 
@@ -77,7 +79,7 @@ def _load_c_library() -> ctypes.CDLL:
 # -- hardware and limits
 
 _MACOS_MAX_OPEN_FILES = 10_240
-"""``OPEN_MAX``. macOS reports no hard limit on open files, but may refuse a soft limit above this one."""
+"""``OPEN_MAX``. macOS may refuse a higher soft limit on open files, even if the hard limit allows it."""
 _WINDOWS_MAX_OPEN_FILES = 8192
 """The size of the C runtime's table of file descriptors. It cannot be changed."""
 
@@ -140,10 +142,11 @@ def max_open_files() -> int:
     else:
         import resource
 
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if sys.platform == "darwin" and hard == resource.RLIM_INFINITY:
-            return _MACOS_MAX_OPEN_FILES if soft == hard else max(soft, _MACOS_MAX_OPEN_FILES)
-        return -1 if hard == resource.RLIM_INFINITY else hard
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        soft, hard = (-1 if limit == resource.RLIM_INFINITY else limit for limit in limits)
+        if sys.platform == "darwin" and not 0 <= hard <= _MACOS_MAX_OPEN_FILES:
+            return max(soft, _MACOS_MAX_OPEN_FILES)
+        return hard
 
 
 def raise_open_file_limit() -> Callable[[], None]:
