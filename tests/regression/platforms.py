@@ -22,7 +22,9 @@ _CPU_KEYS = ("vendor_id", "cpu family", "model", "stepping", "model name", "cach
 
 @cache
 def _read_cpuinfo() -> dict[str, str]:
-    first = Path("/proc/cpuinfo").read_text(encoding="utf-8").partition("\n\n")[0]
+    """Return the properties of the first CPU. Only Linux lists them, so the result is empty elsewhere."""
+    path = Path("/proc/cpuinfo")
+    first = path.read_text(encoding="utf-8").partition("\n\n")[0] if path.exists() else ""
     return {
         key.strip(): value.strip() for key, _, value in (line.partition(":") for line in first.split("\n"))
     }
