@@ -10,6 +10,7 @@ import io
 import pickle
 import zlib
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -56,6 +57,7 @@ class _PortablePickler(pickle.Pickler):
     * The file paths in ``files`` are marked, so that the other host can substitute its own paths.
     * A user's class is stored as its name ``module:Class``, and an instance as its constructor arguments.
     * Arrays are stored as raw bytes, because NumPy's own pickle format differs between versions.
+    * Paths are stored as text, because older Pythons cannot load a path that Python 3.13 has pickled.
     """
 
     def __init__(self, buffer: io.BytesIO, files: Collection[str]) -> None:
@@ -71,6 +73,8 @@ class _PortablePickler(pickle.Pickler):
         if type(value) in custom_class_names and (recipe_call := getattr(value, RECIPE_ATTRIBUTE, None)):
             recipe, arguments = recipe_call
             return recipe.build, (arguments,)
+        if isinstance(value, Path) and type(value).__module__.startswith("pathlib"):
+            return _rebuild_path, (str(value),)
         if type(value) is not np.ndarray or value.dtype.hasobject or value.dtype.names:
             return NotImplemented
         # A broadcast array repeats its values along axes with stride 0, so store those values only once.
@@ -89,6 +93,10 @@ class _PortableUnpickler(pickle.Unpickler):
 
     def persistent_load(self, path: Any) -> str:
         return self._files.get(path, path)
+
+
+def _rebuild_path(text: str) -> Path:
+    return Path(text)
 
 
 def _rebuild_array(

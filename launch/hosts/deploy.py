@@ -1,6 +1,6 @@
 """Copy the code, packages and datasets that an experiment needs to its hosts.
 
-All hosts are first asked in parallel what they already have. Then rsync copies what is missing.
+All hosts are first asked in parallel what they already have. Then the missing files are copied.
 
 Each host gets up to three folders of software:
 
@@ -10,6 +10,10 @@ Each host gets up to three folders of software:
 
 Each folder is named after a hash of its content, so a second run has nothing to copy. An interrupted copy is
 completed by the next run.
+
+The launcher's compiled packages do not work on a host with another platform or Python version, for example if
+the launcher is a Mac. Then pip installs the same versions on the host. If pip fails there, as on a host
+without internet access, the launcher downloads the packages for the host's platform and copies them.
 """
 
 from __future__ import annotations
@@ -17,27 +21,42 @@ from __future__ import annotations
 import platform
 import re
 import subprocess
+import sys
 import sysconfig
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from itertools import chain
-from typing import Any, BinaryIO, TypeAlias, TypeVar
+from pathlib import Path
+from typing import Any, BinaryIO, TypeVar
+
+from packaging.utils import canonicalize_name
 
 from decentral.errors import PreflightError, join_with_and
 from decentral.launch.hosts import remote
 from decentral.launch.hosts.hosts import DEFAULT_FOLDER, Host, HostKind
-from decentral.launch.hosts.packages import ExtraPackages, choose_extras, total_file_bytes
+from decentral.launch.hosts.packages import (
+    NOT_NEEDED,
+    ExtraPackages,
+    NeededModule,
+    choose_extras,
+    find_python_conflict,
+    pin_versions,
+    resolve_dependencies,
+    total_file_bytes,
+)
 from decentral.launch.hosts.probe import folder_identity
 from decentral.launch.hosts.requirements import find_version_mismatches
 from decentral.launch.hosts.software import CHECK, Software, launcher_data_folders
+from decentral.launch.hosts.transfer import Files, copy_files
 from decentral.launch.hosts.user_modules import folder_variables
+from decentral.launch.hosts.wheels import DownloadFailed, Platform, WheelDownloader, pin_wheel
 
 T = TypeVar("T")
-Files: TypeAlias = Mapping[str, Sequence[str] | None]
 
 CODE, PACKAGES, EXTRAS, DATASETS = "the code", "the environment", "the experiment's packages", "datasets"
 """The things that can be copied to a host, as they are named in messages to the user."""
@@ -47,6 +66,10 @@ _PIP_TIMEOUT_S = 3600.0
 _PIP_BYTES = 3 << 30
 _LOCK_TIMEOUT_S = 3600.0
 """How long to wait for the lock on a host's folder. Another run may be copying packages over a slow link."""
+_SAME_PYTHON_HINT = (
+    f"install python3.{sys.version_info[1]} on the host, or set python = ... for the host to a Python that "
+    "has the packages"
+)
 
 
 @dataclass(frozen=True)
@@ -105,6 +128,7 @@ class DeploymentPlan:
         pip: whether pip must install the packages that decentral requires on the host.
         versions: the package versions that the host will have, as far as they are known.
         problems: the reasons why the plan cannot be carried out, one message each.
+        platform: the host's system and Python version.
         extras: further packages that the experiment imports and the host still lacks, or None.
     """
 
@@ -114,6 +138,7 @@ class DeploymentPlan:
     pip: bool
     versions: Mapping[str, str]
     problems: Sequence[str]
+    platform: Platform
     extras: ExtraPackages | None = None
 
 
@@ -135,6 +160,10 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     # Compiled packages may need the launcher's version of the C library, or a newer one.
     libc_is_recent = _parse_version(facts["libc"]) >= _parse_version(platform.libc_ver()[1])
     compatible = libc_is_recent and facts["soabi"] == sysconfig.get_config_var("SOABI")
+    host_platform, needs, base = Platform.from_facts(facts), software.needed_modules, software.installed
+    if not compatible:  # dependencies differ between platforms
+        base = resolve_dependencies(software.required, host_platform.markers)
+        needs = [need.for_platform(host_platform.markers, base) for need in needs]
     if host.python is not None:
         if missing := software.find_missing(versions):
             hint = "install them, or remove python for this host to get a new environment"
@@ -142,11 +171,13 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     elif versions != software.versions:
         name = software.environment_name(facts["soabi"], facts["libc"])
         packages = f"{folder}/{name}"
-        versions = software.versions if compatible else {}  # agents report what pip chose
+        versions = software.versions  # pip installs the same releases, but perhaps other builds
         pip = not compatible and name not in facts["environments"]
         if compatible and name not in facts["environments"]:
             copies[PACKAGES] = packages, software.package_files
-    extras, extras_problems = _plan_extras(kind, host, facts, software, compatible=compatible)
+        if pip and (conflict := find_python_conflict(base, host_platform.python)):
+            problems.append(f"{conflict}; {_SAME_PYTHON_HINT}")
+    extras, extras_problems = _plan_extras(kind, host, facts, needs, compatible=compatible)
     extras_folder, problems = None, [*problems, *extras_problems]
     if extras is not None:
         name = extras.folder_name(facts["soabi"], facts["libc"])
@@ -155,23 +186,11 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
             extras = None
         else:
             copies[EXTRAS] = extras_folder, extras.files
-    sent_data_folder = f"{host.folder or DEFAULT_FOLDER}/data"
-    data = next(
-        (
-            facts["data"][candidate]
-            for candidate in (host.data, *launcher_data_folders(), sent_data_folder)
-            if candidate in facts["data"]
-        ),
-        None,
-    )
+    data, data_copy = _plan_data(host, facts, software)
     if host.data is not None and data is None:
         hint = "copy the datasets there, or remove data and use --send-data"
         problems.append(f"data = {host.data!r} is not a folder on that host; {hint}")
-    if host.data is None and software.data_source is not None:
-        data = str(software.data_source.resolve())
-        if facts["source"] is None or facts["source"] != folder_identity(data):
-            data = f"{folder}/data"
-            copies[DATASETS] = data, {str(software.data_source): None}
+    copies |= data_copy
     cache = None if host.folder is None else f"{folder}/{remote.CACHE_FOLDER}"
     paths = HostPaths(
         facts["executable"], code, folder, packages, data, cache, module_folders, copied, extras_folder
@@ -180,22 +199,37 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     needed_bytes = _PIP_BYTES if pip else software.package_bytes * 9 // 8 if PACKAGES in copies else 0
     needed_bytes += 0 if extras is None else total_file_bytes(extras.files) * 9 // 8
     problems += _find_obstacles(kind, folder, missing, needed_bytes, facts)
-    return DeploymentPlan(host, paths, copies, pip, versions, problems, extras)
+    return DeploymentPlan(host, paths, copies, pip, versions, problems, host_platform, extras)
+
+
+def _plan_data(
+    host: Host, facts: Mapping[str, Any], software: Software
+) -> tuple[str | None, dict[str, tuple[str, Files]]]:
+    """Return the folder of the datasets on ``host`` or None, and the copy that fills it if one is needed."""
+    if host.data is None and software.data_source is not None:
+        source, target = str(software.data_source.resolve()), f"{facts['folder']}/data"
+        if facts["source"] is not None and facts["source"] == folder_identity(source):
+            return source, {}
+        return target, {DATASETS: (target, {str(software.data_source): None})}
+    candidates = (host.data, *launcher_data_folders(), f"{host.folder or DEFAULT_FOLDER}/data")
+    return next((facts["data"][name] for name in candidates if name in facts["data"]), None), {}
 
 
 def _plan_extras(
-    kind: HostKind, host: Host, facts: Mapping[str, Any], software: Software, *, compatible: bool
+    kind: HostKind, host: Host, facts: Mapping[str, Any], needs: Sequence[NeededModule], *, compatible: bool
 ) -> tuple[ExtraPackages | None, list[str]]:
     """Decide how ``host`` gets extra packages, which the experiment imports but decentral does not require.
 
-    ``compatible`` says whether compiled packages from the launcher's machine also work on the host.
+    ``needs`` lists the imported modules. ``compatible`` says whether compiled packages from the launcher's
+    machine also work on the host.
 
     Returns:
         Two values. The first describes the packages to copy or install, or is None if there are none. The
             second is a list with an error message for each needed package that the host cannot get.
     """
     deployable, problems = [], []
-    for need in software.needed_modules:
+    python = Platform.from_facts(facts).python
+    for need in needs:
         if kind.shared_disk_hint:
             remedy = "install it for that Python, because hosts with a shared disk get no copies"
         elif host.python is not None:
@@ -203,6 +237,8 @@ def _plan_extras(
         elif obstacle := need.find_obstacle(compatible=compatible):
             hint = "install it there, or set python = ... for this host"
             remedy = f"it cannot be copied, because {obstacle}; {hint}"
+        elif not compatible and (conflict := find_python_conflict(need.distributions, python)):
+            remedy = f"{conflict}; {_SAME_PYTHON_HINT}"
         else:
             deployable.append(need)
             continue
@@ -240,8 +276,6 @@ def _find_obstacles(
         return
     if ":" in folder:
         yield f"the folder {folder} has a colon in its name, which Python's search path does not allow"
-    if not facts["rsync"]:
-        yield f"it has no rsync, which is needed to copy {', '.join(missing)}; install it there"
     if facts["disk_free"] < needed_bytes:
         free = f"{needed_bytes >> 20} MiB, but {folder} has only {facts['disk_free'] >> 20} MiB free"
         yield f"its packages need {free}; free space, or set folder or python for this host"
@@ -355,85 +389,161 @@ class RemoteStarter(remote.LocalStarter):
         plan_by_host, hosts = {plan.host.name: plan for plan in plans}, [*map(_with_planned_python, plans)]
         for message in _describe_plans(plans, self._software):
             report_progress(message)
-        with self._connect_probes(hosts, patient=True) as connections:
+        lock = threading.Lock()
+
+        def report_from_thread(message: str) -> None:
+            with lock:
+                report_progress(message)
+
+        with (
+            tempfile.TemporaryDirectory(prefix="decentral-wheels-") as wheel_folder,
+            self._connect_probes(hosts, patient=True) as connections,
+        ):
+            downloader = WheelDownloader(Path(wheel_folder), self._track_process)
 
             def deploy_host(host: Host) -> list[str]:
                 # The probe holds a lock that other hosts may be waiting for.
                 with closing(connections[host.name]) as connection:
-                    return self._deploy(plan_by_host[host.name], connection)
+                    plan = plan_by_host[host.name]
+                    return _Deployment(plan, self._software, connection, downloader, report_from_thread).run()
 
             for message in chain.from_iterable(_map_hosts(deploy_host, hosts).values()):
                 report_progress(message)
-
-    def _deploy(self, plan: DeploymentPlan, connection: remote.ProbeConnection) -> list[str]:
-        """Carry out ``plan`` on its host, and return progress messages for the user."""
-        host, paths, software = plan.host, plan.paths, self._software
-        # Other runs, and hosts that share this folder, take the same lock. Whoever comes later finds the
-        # files already there.
-        connection.ask("use", _LOCK_TIMEOUT_S, folder=paths.folder, used=paths.deployed_folders, fill=True)
-        messages, start_s = [], time.monotonic()
-        sent_bytes = {label: self._copy(host, label, *copy) for label, copy in plan.copies.items()}
-        if CODE in plan.copies:
-            connection.ask("precompile", folder=paths.code)
-        if plan.pip or PACKAGES in plan.copies:
-            by_pip = [str(requirement) for requirement in software.required] if plan.pip else []
-            arguments = {"requirements": by_pip, "constraints": software.constraints, "check": CHECK}
-            search_path = f"{paths.code}:{paths.packages}"
-            connection.ask("install", _PIP_TIMEOUT_S, folder=paths.packages, search=search_path, **arguments)
-            messages.append(f"host {host.name}: environment ready after {time.monotonic() - start_s:.0f} s")
-        if (extras := plan.extras) is not None:
-            check = "".join(f"import {module}\n" for module in extras.modules)
-            arguments = {"requirements": extras.pip_arguments, "constraints": "", "check": check}
-            search_path = ":".join(dict.fromkeys([paths.code, *paths.deployed_folders]))
-            connection.ask("install", _PIP_TIMEOUT_S, folder=paths.extras, search=search_path, **arguments)
-        if sent_bytes.get(DATASETS):
-            messages.append(
-                f"host {host.name}: {sent_bytes[DATASETS] >> 20} MiB of datasets copied to {paths.data}"
-            )
-        return messages
-
-    def _copy(self, host: Host, label: str, target: str, files: Files) -> int:
-        """Copy ``files`` into the folder ``target`` on ``host`` with rsync.
-
-        ``files`` are grouped by their folder on the launcher. None instead of a list means the whole folder.
-
-        Returns:
-            The total size in bytes of the files that were missing or different on the host.
-        """
-        # rsync splits the command at unquoted spaces, and a quote is escaped by doubling it.
-        shell = " ".join("'" + word.replace("'", "''") + "'" for word in self._kind.remote_shell(host))
-        destination = f"{f'[{host.target}]' if ':' in host.target else host.target}:{target}/"
-        sent_bytes = 0
-        for root, names in files.items():
-            # Symbolic links are followed, except for links that stay inside a folder that is copied whole.
-            selection = (
-                ["-rl", "--copy-unsafe-links"] if names is None else ["-rL", "--from0", "--files-from=-"]
-            )
-            if label == CODE:
-                selection.append("--checksum")  # an edited file may have its old size and timestamp
-            options = [
-                *selection,
-                "-ptsO",
-                "--chmod=go-w",
-                "--stats",
-                "--no-human-readable",
-                f"--rsh={shell}",
-            ]
-            with tempfile.TemporaryFile() as stderr:
-                process = remote.spawn(["rsync", *options, "--", f"{root}/", destination], stderr=stderr)
-                self._track_process(process)
-                output, _ = process.communicate("\0".join(names or ()).encode())
-                if process.returncode != 0:
-                    summary, reason = f"copying {label} failed", remote.read_log_tail(stderr)
-                    raise remote.Unreachable(remote.explain_failure(self._kind, host, summary, reason))
-            sent_bytes += int(re.findall(rb"Total transferred file size: (\d+)", output)[0])
-        return sent_bytes
 
     def _track_process(self, process: subprocess.Popen[bytes]) -> None:
         """Remember ``process`` so that ``cancel`` can terminate it."""
         self._running.add(process)
         if self._cancelled:
             remote.terminate(process)
+
+
+@dataclass(frozen=True)
+class _Deployment:
+    """Carries out the plan for one host, over the connection to that host's probe."""
+
+    plan: DeploymentPlan
+    software: Software
+    connection: remote.ProbeConnection
+    downloader: WheelDownloader
+    report_progress: Callable[[str], None]
+
+    def run(self) -> list[str]:
+        """Copy and install everything that the host lacks, and return messages for the user."""
+        plan, name, paths = self.plan, self.plan.host.name, self.plan.paths
+        # Other runs, and hosts that share this folder, take the same lock. Whoever comes later finds the
+        # files already there.
+        self.connection.ask(
+            "use", _LOCK_TIMEOUT_S, folder=paths.folder, used=paths.deployed_folders, fill=True
+        )
+        messages, start_s = [], time.monotonic()
+        # An edited file of the code may have its old size and timestamp.
+        sent_bytes = {
+            label: self._copy(label, *copy, by_content=label == CODE) for label, copy in plan.copies.items()
+        }
+        if CODE in plan.copies:
+            self.connection.ask("precompile", folder=paths.code)
+        if plan.pip or PACKAGES in plan.copies:
+            self._install_environment()
+            messages.append(f"host {name}: environment ready after {time.monotonic() - start_s:.0f} s")
+        if plan.extras is not None:
+            self._install_extras(plan.extras)
+        if sent_bytes.get(DATASETS):
+            messages.append(
+                f"host {name}: {sent_bytes[DATASETS] >> 20} MiB of datasets copied to {paths.data}"
+            )
+        return messages
+
+    def _copy(self, label: str, target: str, files: Files, *, by_content: bool) -> int:
+        """Copy the missing ``files`` into the host's folder ``target``, and return their size in bytes."""
+        try:
+            return copy_files(self.connection, files, target, by_content=by_content)
+        except OSError as error:
+            reason = f"cannot read {error.filename} on this machine: {error.strerror}"
+            raise remote.Unreachable(f"copying {label} failed: {reason}") from error
+        except remote.Unreachable as error:
+            raise remote.Unreachable(f"copying {label} failed: {error}") from error
+
+    def _install_environment(self) -> None:
+        """Install the packages that decentral requires unless they were copied, and check their imports."""
+        plan, software = self.plan, self.software
+        self._install(
+            lambda: self.downloader.download_with_dependencies(
+                plan.platform, software.required, pin_versions(software.installed)
+            ),
+            folder=plan.paths.packages,
+            requirements=[str(requirement) for requirement in software.required] if plan.pip else [],
+            constraints=software.constraints,
+            check=CHECK,
+            search=f"{plan.paths.code}:{plan.paths.packages}",
+        )
+
+    def _install_extras(self, extras: ExtraPackages) -> None:
+        """Install the experiment's packages that could not be copied, and check their imports."""
+        plan, paths = self.plan, self.plan.paths
+        host_only = self._download_host_only(extras) if extras.host_only else {}
+        requirements = [*extras.pip_arguments, *map(pin_wheel, host_only.values())]
+        self._install(
+            lambda: host_only | self.downloader.download(plan.platform, pin_versions(extras.by_pip)),
+            folder=paths.extras,
+            requirements=list(dict.fromkeys(["--no-deps", *requirements])) if requirements else [],
+            constraints="",
+            check="".join(f"import {module}\n" for module in extras.modules),
+            search=":".join(dict.fromkeys([paths.code, *paths.deployed_folders])),
+        )
+
+    def _download_host_only(self, extras: ExtraPackages) -> dict[str, Path]:
+        """Download the dependencies of ``extras`` that only the host's platform has, and return their wheels.
+
+        Only the wheels reveal what these packages depend on in turn. The host's pip cannot follow the
+        dependencies, because it would install a second copy of torch.
+        """
+        plan = self.plan
+        provided = {*extras.copied, *extras.by_pip}
+        if plan.paths.packages is None:
+            provided.update(plan.versions)
+        else:
+            names = self.connection.ask("list_packages", folder=plan.paths.packages)["names"]
+            provided.update(map(canonicalize_name, names))
+        try:
+            return self.downloader.download_with_dependencies(plan.platform, extras.host_only, {}, provided)
+        except DownloadFailed as error:
+            names = join_with_and([requirement.name for requirement in extras.host_only])
+            raise remote.Unreachable(
+                f"{EXTRAS} need {names} there, but downloading for {plan.platform} on this machine failed: "
+                f"{error}; set python = ... for this host to a Python that has the packages"
+            ) from error
+
+    def _install(self, download: Callable[[], Mapping[str, Path]], **request: Any) -> None:
+        """Send the host an ``install`` request (see ``probe.install``).
+
+        If pip fails on the host, the host gets the wheels that ``download`` returns instead.
+        """
+        name, request = self.plan.host.name, request | {"wheels": [], "skip": NOT_NEEDED}
+        answer = self.connection.ask("install", _PIP_TIMEOUT_S, **request)
+        if "pip_failed" not in answer:
+            return
+        output = remote.make_printable(answer["pip_failed"]).splitlines()
+        self.report_progress(
+            f"host {name}: pip failed there ({output[-1].strip()}), so this machine downloads the packages "
+            f"for {self.plan.platform}"
+        )
+        try:
+            wheels = list(download().values())
+        except DownloadFailed as error:
+            raise remote.Unreachable(
+                f"pip (it needs a package index that this host can reach) failed: {' / '.join(output)}; "
+                f"downloading for {self.plan.platform} on this machine failed too: {error}; give pip on "
+                "either machine an index that has these versions, or set python = ... for this host to a "
+                "Python that has the packages"
+            ) from error
+        files, folder = (
+            {str(wheels[0].parent): [wheel.name for wheel in wheels]},
+            f"{request['folder']}/.wheels",
+        )
+        self.report_progress(f"host {name}: copying {total_file_bytes(files) >> 20} MiB of packages")
+        self._copy("the downloaded packages", folder, files, by_content=True)
+        request |= {"requirements": [], "wheels": [f"{folder}/{wheel.name}" for wheel in wheels]}
+        self.connection.ask("install", _PIP_TIMEOUT_S, **request)
 
 
 def _with_planned_python(plan: DeploymentPlan) -> Host:

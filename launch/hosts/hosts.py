@@ -25,6 +25,7 @@ from decentral.errors import ConfigError, PreflightError, format_problem, format
 from decentral.launch.experiment.document import parse_config_text, read_config_text, validate_table
 from decentral.launch.experiment.schema import MAX_NAME_LENGTH, NodeNumbers, Settings, validation_error
 from decentral.launch.hosts.ray_channel import SOCKET_VARIABLE
+from decentral.system import CAN_RUN_AGENT, SYSTEM_NAME
 
 DEFAULT_FOLDER = "~/.cache/decentral"
 """The folder in which decentral stores files on a host that does not set ``folder``."""
@@ -126,7 +127,7 @@ _NEWEST_PYTHON_MINOR = 15
 class HostKind:
     """Base class for the ways to use hosts: ssh, Slurm and Ray.
 
-    A subclass lists the hosts, and builds the commands that run programs on them and copy files to them.
+    A subclass lists the hosts, and builds the commands that run programs on them.
     """
 
     shared_disk_hint = ""
@@ -159,7 +160,7 @@ class HostKind:
         return [*self.remote_shell(host), host.target, *command]
 
     def remote_shell(self, host: Host) -> Sequence[str]:
-        """Return the remote shell command for ``host``, as rsync's ``--rsh`` option expects it.
+        """Return the remote shell command for ``host``, such as ssh with its options.
 
         The caller appends the host's ``target`` and the command to run there.
         """
@@ -212,10 +213,15 @@ A new login can fail because it needs a second factor. A new connection is prefe
 
 
 class Ssh(HostKind):
-    """The hosts of a hosts file. Commands and rsync reach them through the system's OpenSSH."""
+    """The hosts of a hosts file. Commands reach them through the system's OpenSSH."""
 
     def find_hosts(self, value: str | Path) -> Hosts:
-        return load_hosts(Path(value))
+        hosts = load_hosts(Path(value))
+        if not CAN_RUN_AGENT and (local := [host.name for host in hosts.hosts if host.local]):
+            problem = f'host "{local[0]}" is this machine, which runs {SYSTEM_NAME}, but hosts need Linux'
+            hint = "remove that host, or set local = false if ssh reaches a Linux machine under that name"
+            raise ConfigError(format_problem("hosts", value, problem, hint))
+        return hosts
 
     def remote_command(self, host: Host, command: Sequence[str], *, patient: bool = False) -> list[str]:
         # "--" keeps a name with a leading dash from being read as an option. The login shell on the host
@@ -287,6 +293,11 @@ class Slurm(HostKind):
 
     def find_hosts(self, value: object) -> Hosts:
         """Return the hosts of the Slurm allocation, with their core counts if Slurm reports all of them."""
+        if not CAN_RUN_AGENT:
+            raise PreflightError(
+                f"--slurm needs a launcher inside the cluster, but this machine runs {SYSTEM_NAME}; log in "
+                "to the cluster and start the run there"
+            )
         host_list = os.environ.get("SLURM_JOB_NODELIST")
         if not host_list:
             hint = "run salloc -N 3 first, or sbatch -N 3 launch/cluster.sbatch EXPERIMENT"
@@ -326,6 +337,11 @@ class Ray(HostKind):
         if not _RAY_ADDRESS.fullmatch(value):
             hint = "write auto or HOST:6379 on a machine of the cluster, ray://HOST:10001 elsewhere"
             raise ConfigError(format_problem("--ray", value, "is not the address of a Ray cluster", hint))
+        if not CAN_RUN_AGENT:  # the driver's socket has a type that only Linux provides
+            raise PreflightError(
+                f"--ray needs a launcher with Linux, but this machine runs {SYSTEM_NAME}; start the run on "
+                "the cluster with ray job submit, or use --hosts"
+            )
         if find_spec("ray") is None:
             command = f"{shlex.quote(sys.executable)} -m pip install 'ray[client]==VERSION'"
             raise PreflightError(f"--ray needs the package ray; {command}, with the version of the cluster")

@@ -16,15 +16,16 @@ import json
 import os
 import re
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from importlib.metadata import Distribution
 from pathlib import Path
 from urllib.parse import unquote, urlparse
 
 from packaging.requirements import InvalidRequirement, Requirement
+from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.utils import canonicalize_name
 
 from decentral.launch.hosts.imports import module_variables, parse_imports
@@ -37,13 +38,27 @@ These headers and tests make up half of the files and a fifth of the bytes.
 """
 
 
-def resolve_dependencies(requirements: Iterable[Requirement]) -> dict[str, Distribution]:
+def resolve_dependencies(
+    requirements: Iterable[Requirement], markers: Mapping[str, str] | None = None
+) -> dict[str, Distribution]:
     """Return the installed distributions that ``requirements`` need, directly or indirectly, by name.
 
     A dependency that is not installed, as after ``pip install --no-deps``, is left out. So is decentral.
+    ``markers`` describes the platform whose dependencies are wanted (see ``list_dependencies``).
+    """
+    return _resolve(requirements, markers)[0]
+
+
+def _resolve(
+    requirements: Iterable[Requirement], markers: Mapping[str, str] | None
+) -> tuple[dict[str, Distribution], list[Requirement]]:
+    """Return the result of ``resolve_dependencies``, and the dependencies that only the other platform has.
+
+    The second value lists only the dependencies that are not installed on the launcher.
     """
     found: dict[str, Distribution] = {}
     seen: set[tuple[str, str]] = set()
+    foreign: set[Requirement] = set()
     waiting = list(requirements)
     while waiting:
         requirement = waiting.pop()
@@ -54,13 +69,51 @@ def resolve_dependencies(requirements: Iterable[Requirement]) -> dict[str, Distr
             seen.add((name, extra))
             with suppress(importlib.metadata.PackageNotFoundError):
                 found[name] = importlib.metadata.distribution(name)
-                needed = map(_parse_dependency, found[name].requires or ())
-                waiting += [
-                    dependency
-                    for dependency in needed
-                    if not dependency.marker or dependency.marker.evaluate({"extra": extra})
-                ]
-    return dict(sorted(found.items()))
+                declared = found[name].requires or ()
+                needed = list_dependencies(declared, extra, markers)
+                waiting += needed
+                if markers is not None:
+                    foreign |= set(needed) - set(list_dependencies(declared, extra))
+    absent = [requirement for requirement in foreign if canonicalize_name(requirement.name) not in found]
+    return dict(sorted(found.items())), sorted(absent, key=str)
+
+
+def list_dependencies(
+    declared: Iterable[str], extra: str, markers: Mapping[str, str] | None = None
+) -> list[Requirement]:
+    """Return the ``declared`` dependencies of a package whose conditions hold on a platform.
+
+    Args:
+        declared: the dependencies in the package's metadata, such as ``appnope; sys_platform == "darwin"``.
+        extra: an optional feature of the package, or an empty string.
+        markers: the values that the conditions test, such as ``sys_platform``, or None for the launcher's.
+    """
+    values = {**(markers or {}), "extra": extra}
+    dependencies = map(_parse_dependency, declared)
+    return [each for each in dependencies if not each.marker or each.marker.evaluate(values)]
+
+
+def find_python_conflict(distributions: Mapping[str, Distribution], python: str) -> str | None:
+    """Return a message if one of ``distributions`` does not support the Python version ``python``."""
+    for name, distribution in distributions.items():
+        for supported in distribution.metadata.get_all("Requires-Python") or ():
+            with suppress(InvalidSpecifier):  # pip ignores an invalid value too
+                if not SpecifierSet(supported).contains(python):
+                    return (
+                        f"{name} {distribution.version} needs Python {supported}, but the host has {python}"
+                    )
+    return None
+
+
+def pin_versions(distributions: Mapping[str, Distribution]) -> dict[str, SpecifierSet]:
+    """Return the release of each of ``distributions`` as a version constraint, such as ``==2.13.0``.
+
+    Build suffixes such as ``+cpu`` are left out, so each host can get the build that suits it.
+    """
+    return {
+        name: SpecifierSet(f"=={distribution.version.partition('+')[0]}")
+        for name, distribution in distributions.items()
+    }
 
 
 def _parse_dependency(text: str) -> Requirement:
@@ -98,11 +151,13 @@ class ExtraPackages:
         copied: the distributions whose files are copied from the launcher, by name.
         by_pip: the distributions that pip installs on the host, by name.
         modules: the modules that the host must be able to import afterwards.
+        host_only: the dependencies that the host's platform needs, but that the launcher does not have.
     """
 
     copied: Mapping[str, Distribution]
     by_pip: Mapping[str, Distribution]
     modules: Collection[str]
+    host_only: Sequence[Requirement] = ()
 
     @cached_property
     def files(self) -> dict[str, list[str]]:
@@ -116,9 +171,7 @@ class ExtraPackages:
         They include ``--no-deps``, because the dependencies have already been resolved on the launcher.
         Otherwise, a package that depends on torch would make pip install a second copy of torch.
         """
-        pinned = [
-            f"{name}=={distribution.version.partition('+')[0]}" for name, distribution in self.by_pip.items()
-        ]
+        pinned = [f"{name}{version}" for name, version in pin_versions(self.by_pip).items()]
         return ["--no-deps", *pinned] if pinned else []
 
     def folder_name(self, soabi: str, libc: str) -> str:
@@ -132,7 +185,7 @@ class ExtraPackages:
             distribution.read_text("RECORD")
             for distribution in (*self.copied.values(), *self.by_pip.values())
         ]
-        content = json.dumps([records, self.pip_arguments, soabi, libc])
+        content = json.dumps([records, self.pip_arguments, soabi, libc, *map(str, self.host_only)])
         return f"env-extra-{hashlib.sha256(content.encode()).hexdigest()[:16]}"
 
 
@@ -146,11 +199,26 @@ class NeededModule:
             example because it is inside a function.
         distributions: the packages that provide the module and its dependencies, by name, except for
             decentral's own requirements. It is empty if no package lists the module among its files.
+        providers: the names of the packages that provide the module.
+        host_only: the dependencies that a host's platform needs, but that the launcher does not have.
     """
 
     module: str
     certain: bool
     distributions: Mapping[str, Distribution]
+    providers: Collection[str] = ()
+    host_only: Sequence[Requirement] = ()
+
+    def for_platform(self, markers: Mapping[str, str], base: Collection[str]) -> NeededModule:
+        """Return this module with the dependencies that it has on another platform.
+
+        ``markers`` describes that platform (see ``list_dependencies``). ``base`` names the distributions that
+        a host with that platform gets anyway.
+        """
+        found, host_only = _resolve(map(Requirement, self.providers), markers)
+        found |= {name: self.distributions[name] for name in self.providers if name in self.distributions}
+        distributions = {name: distribution for name, distribution in found.items() if name not in base}
+        return replace(self, distributions=distributions, host_only=host_only)
 
     def find_obstacle(self, *, compatible: bool) -> str | None:
         """Return the reason why this module cannot be deployed to a host, or None if it can.
@@ -192,7 +260,8 @@ def choose_extras(needs: Iterable[NeededModule], *, compatible: bool) -> ExtraPa
         if compatible or _is_pure(distribution)
     }
     by_pip = {name: distribution for name, distribution in distributions.items() if name not in copied}
-    return ExtraPackages(copied, by_pip, [need.module for need in needs if need.certain])
+    host_only = sorted({requirement for need in needs for requirement in need.host_only}, key=str)
+    return ExtraPackages(copied, by_pip, [need.module for need in needs if need.certain], host_only)
 
 
 def find_needed_modules(user_modules: UserModules, base: Collection[str]) -> list[NeededModule]:
@@ -228,6 +297,7 @@ def find_needed_modules(user_modules: UserModules, base: Collection[str]) -> lis
                     name,
                     name in certain,
                     {key: distribution for key, distribution in found.items() if key not in base},
+                    tuple(providers),
                 )
             )
     return needs

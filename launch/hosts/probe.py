@@ -5,8 +5,8 @@ The launcher sends the source of this file to hosts that may not have decentral 
 launcher also uses helpers from this file, so macOS and Windows must be able to import it.
 
 The probe answers requests from the launcher, each of which is one line of JSON (see ``main``). Only the
-requests ``use``, ``precompile`` and ``install`` change files on the host. After the request ``become``, the
-same process continues as the agent, which runs the nodes of the host.
+requests ``use``, ``receive``, ``precompile`` and ``install`` change files on the host. After the request
+``become``, the same process continues as the agent, which runs the nodes of the host.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ import select
 import shutil
 import signal
 import socket
+import stat
 import struct
 import subprocess
 import sys
@@ -436,6 +437,53 @@ def folder_identity(folder: str) -> list[int] | None:
     return [status.st_ino, int(status.st_mtime)]
 
 
+COPY_CHUNK_BYTES = 1 << 20
+_PARTIAL_FILE = ".decentral-partial"
+"""The name of a file until it has arrived completely. The next copy into the folder replaces a leftover."""
+
+
+class FileEntry(NamedTuple):
+    """A file, folder or symbolic link that the launcher copies to a host.
+
+    Attributes:
+        name: the path, relative to the folder that is copied.
+        mode: the type and the permissions, as in ``os.stat``.
+        size: the size of a file in bytes, or 0 for the other types.
+        mtime_ns: the modification time of a file.
+        digest: a hash of a file's content, or None to compare only the size and the modification time.
+        link: the target of a symbolic link.
+    """
+
+    name: str
+    mode: int
+    size: int = 0
+    mtime_ns: int = 0
+    digest: str | None = None
+    link: str | None = None
+
+
+def digest_file(path: str) -> str:
+    """Return a hash of the content of the file ``path``."""
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _is_up_to_date(path: str, entry: FileEntry) -> bool:
+    """Return whether ``path`` on this host already matches ``entry``."""
+    try:
+        status = os.lstat(path)
+        if stat.S_IFMT(status.st_mode) != stat.S_IFMT(entry.mode):
+            return False
+        if not stat.S_ISREG(entry.mode):
+            return entry.link is None or os.readlink(path) == entry.link
+        if entry.digest is not None:
+            return digest_file(path) == entry.digest
+    except OSError:
+        return False
+    # Some file systems store only whole seconds.
+    return status.st_size == entry.size and status.st_mtime_ns // 10**9 == entry.mtime_ns // 10**9
+
+
 # -- requests
 
 
@@ -470,7 +518,7 @@ def look(request: dict[str, Any]) -> dict[str, Any]:
         "libc": platform.libc_ver()[1],
         "packages": installed_versions(request["packages"]),
         "modules": [name for name in request["modules"] if importlib.util.find_spec(name) is not None],
-        "rsync": shutil.which("rsync") is not None,
+        "markers": _describe_python(),
         "folder": folder,
         "unsafe": find_permission_problem(folder),
         "unwritable": unwritable,
@@ -480,6 +528,28 @@ def look(request: dict[str, Any]) -> dict[str, Any]:
         "data": {name: absolute_path(name) for name in request["data"] if os.path.isdir(absolute_path(name))},
         "source": None if request["source"] is None else folder_identity(request["source"]),
     }
+
+
+def _describe_python() -> dict[str, str]:
+    """Return the values that conditions on a package's dependencies can test on this host (PEP 508)."""
+    return {
+        "implementation_name": sys.implementation.name,
+        "implementation_version": ".".join(map(str, sys.implementation.version[:3])),
+        "os_name": os.name,
+        "platform_machine": platform.machine(),
+        "platform_python_implementation": platform.python_implementation(),
+        "platform_release": platform.release(),
+        "platform_system": platform.system(),
+        "platform_version": platform.version(),
+        "python_full_version": platform.python_version().rstrip("+"),
+        "python_version": ".".join(platform.python_version_tuple()[:2]),
+        "sys_platform": sys.platform,
+    }
+
+
+def list_packages(request: dict[str, Any]) -> dict[str, Any]:
+    """Return the ``names`` of the packages that are installed in ``request["folder"]``."""
+    return {"names": [package.name for package in importlib.metadata.distributions(path=[request["folder"]])]}
 
 
 def use(request: dict[str, Any]) -> dict[str, Any]:
@@ -496,6 +566,7 @@ def use(request: dict[str, Any]) -> dict[str, Any]:
     if request["fill"]:
         import fcntl  # Windows does not have this module
 
+        os.umask(os.umask(0o077) | 0o022)  # other users must not be able to change the copies
         os.makedirs(folder, mode=0o700, exist_ok=True)
         fcntl.flock(os.open(os.path.join(folder, ".lock"), os.O_CREAT | os.O_RDWR, 0o600), fcntl.LOCK_EX)
     for path in request["used"]:
@@ -507,6 +578,58 @@ def use(request: dict[str, Any]) -> dict[str, Any]:
         if old and entry.name.startswith(("code-", "env-")):
             shutil.rmtree(entry.path, ignore_errors=True)
     return {}
+
+
+def compare(request: dict[str, Any]) -> dict[str, Any]:
+    """Return the indexes of the ``request["files"]`` that are missing or different in ``request["folder"]``.
+
+    Each file is given as the fields of a ``FileEntry``.
+    """
+    entries = (FileEntry(*fields) for fields in request["files"])
+    matches = (_is_up_to_date(os.path.join(request["folder"], entry.name), entry) for entry in entries)
+    return {"different": [index for index, match in enumerate(matches) if not match]}
+
+
+def receive(request: dict[str, Any]) -> dict[str, Any]:
+    """Create the ``request["files"]`` in ``request["folder"]``, reading their content from standard input.
+
+    Each file is given as the fields of a ``FileEntry``. A file gets its name only when it is complete.
+    """
+    parent = None
+    for entry in (FileEntry(*fields) for fields in request["files"]):
+        path = os.path.join(request["folder"], entry.name)
+        if parent != (parent := os.path.dirname(path)):
+            os.makedirs(parent, exist_ok=True)
+            with suppress(FileNotFoundError):
+                os.unlink(os.path.join(parent, _PARTIAL_FILE))
+        if stat.S_ISREG(entry.mode):
+            _receive_file(path, entry)
+            continue
+        with suppress(FileNotFoundError):
+            os.unlink(path)
+        if entry.link is None:
+            os.mkdir(path)
+        else:
+            os.symlink(entry.link, path)
+    return {}
+
+
+def _receive_file(path: str, entry: FileEntry) -> None:
+    partial = os.path.join(os.path.dirname(path), _PARTIAL_FILE)
+    try:
+        with open(partial, "xb") as file:
+            remaining = entry.size
+            while remaining:
+                if not (chunk := sys.stdin.buffer.read(min(remaining, COPY_CHUNK_BYTES))):
+                    raise OSError(0, "The launcher has disconnected")
+                remaining -= file.write(chunk)
+        os.chmod(partial, entry.mode & 0o755)
+        os.utime(partial, ns=(entry.mtime_ns, entry.mtime_ns))
+        os.replace(partial, path)
+    except OSError as error:
+        with suppress(OSError):
+            os.unlink(partial)
+        raise OSError(error.errno, error.strerror, path) from error
 
 
 def precompile(request: dict[str, Any]) -> dict[str, Any]:
@@ -522,43 +645,74 @@ def precompile(request: dict[str, Any]) -> dict[str, Any]:
     return {}
 
 
-_PIP_STEP = "pip (it needs a package index that this host can reach; or set python = ... for this host)"
 _IMPORT_STEP = "importing what was installed (set python = ... for this host to one that has the packages)"
 
 
 def install(request: dict[str, Any]) -> dict[str, Any]:
-    """Install packages into a folder with pip, check that they can be imported, and mark the folder ready.
+    """Install packages into a folder, check that they can be imported, and mark the folder ready.
 
     ``request`` has these keys:
 
     * ``folder``: the target folder.
     * ``requirements``: what pip installs. It is empty if the packages were already copied into the folder.
     * ``constraints``: the text of pip's constraints file.
+    * ``wheels``: wheel files to unpack into the folder. The folder that holds them is deleted afterwards.
+    * ``skip``: a regular expression for the files in these wheels that are not needed.
     * ``check``: the source of a Python program that tries the imports.
     * ``search``: the ``PYTHONPATH`` for that program.
 
     Returns:
-        An empty dictionary on success. Otherwise, the key ``failed`` names the step that failed, and the key
-            ``said`` holds that step's output.
+        An empty dictionary on success. If pip could not install the packages, the key ``pip_failed`` holds
+            its output. If the imports failed, the key ``failed`` names that step, and ``said`` holds its
+            output.
     """
     folder = request["folder"]
     ready = os.path.join(folder, READY_FILE)
-    if request["requirements"] and not os.path.exists(ready):
-        pip = os.path.join(folder, ".pip")
-        if failure := _run_command([sys.executable, "-I", "-m", "venv", "--clear", pip]):
-            return {"failed": "creating an environment", "said": failure}
-        constraints = os.path.join(pip, "constraints.txt")
-        Path(constraints).write_text(request["constraints"], encoding="utf-8")
-        command = [f"{pip}/bin/python", "-I", "-m", "pip", "install", "--no-input", "--quiet", "--upgrade"]
-        command += ["--disable-pip-version-check", "--target", folder, "--constraint", constraints]
-        if failure := _run_command([*command, *request["requirements"]]):
-            return {"failed": _PIP_STEP, "said": failure}
-        shutil.rmtree(pip)
+    if request["requirements"] and not os.path.exists(ready) and (failure := _run_pip(request)):
+        return {"pip_failed": failure}
+    if request["wheels"]:
+        _unpack_wheels(request["wheels"], folder, request["skip"])
     search = {"PYTHONPATH": request["search"], "PYTHONDONTWRITEBYTECODE": "1"}
     if failure := _run_command([sys.executable, "-P", "-c", request["check"]], search):
         return {"failed": _IMPORT_STEP, "said": failure}
     Path(ready).touch()
     return {}
+
+
+def _run_pip(request: dict[str, Any]) -> str | None:
+    """Run pip for an ``install`` request, and return its last output if it fails, or None if it succeeds."""
+    folder = request["folder"]
+    pip = os.path.join(folder, ".pip")
+    try:
+        if failure := _run_command([sys.executable, "-I", "-m", "venv", "--clear", pip]):
+            return failure
+        constraints = os.path.join(pip, "constraints.txt")
+        Path(constraints).write_text(request["constraints"], encoding="utf-8")
+        command = [f"{pip}/bin/python", "-I", "-m", "pip", "install", "--no-input", "--quiet", "--upgrade"]
+        command += ["--disable-pip-version-check", "--target", folder, "--constraint", constraints]
+        return _run_command([*command, *request["requirements"]])
+    finally:
+        shutil.rmtree(pip, ignore_errors=True)
+
+
+def _unpack_wheels(wheels: Sequence[str], folder: str, skip: str) -> None:
+    """Install ``wheels`` into ``folder`` without pip, which this host may lack, and delete them.
+
+    Scripts are left out, and so are the files whose paths match the regular expression ``skip``.
+    """
+    import compileall  # few requests need them
+    import zipfile
+
+    for wheel in wheels:
+        with zipfile.ZipFile(wheel) as archive:
+            for member in archive.infolist():
+                member.filename = re.sub(r"^[^/]+\.data/(purelib|platlib)/", "", member.filename)
+                if member.filename and not re.match(rf"[^/]+\.data/|{skip}", member.filename):
+                    path = archive.extract(member, folder)
+                    if member.external_attr >> 16 & 0o100:
+                        os.chmod(path, 0o755)
+    shutil.rmtree(os.path.dirname(wheels[0]))
+    compileall.compile_dir(folder, quiet=2)
 
 
 def _run_command(command: list[str], extra_environment: Mapping[str, str] | None = None) -> str | None:
@@ -765,7 +919,18 @@ def main() -> None:
     watchdog.start()
     operations = {
         operation.__name__: operation
-        for operation in (look, use, precompile, install, listen, measure, become)
+        for operation in (
+            look,
+            list_packages,
+            use,
+            compare,
+            receive,
+            precompile,
+            install,
+            listen,
+            measure,
+            become,
+        )
     }
     print(flush=True)  # finish a line that a login shell may have left open
     for line in sys.stdin.buffer:
@@ -775,6 +940,8 @@ def main() -> None:
         except OSError as error:
             answer = {"failed": request["do"], "said": f"{error.filename}: {error.strerror}"}
         print(f"{ANSWER_PREFIX}{json.dumps(answer)}", flush=True)
+        if request["do"] == "receive" and answer:
+            return  # the rest of the input is file content
         # The launcher sends one byte once it has read the answer, so the agent's output cannot end up in the
         # launcher's read buffer.
         if "program" in request and os.read(0, 1):

@@ -13,7 +13,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import IO, Any, BinaryIO
@@ -23,6 +23,7 @@ from decentral.launch.hosts import probe
 from decentral.launch.hosts.hosts import Host, HostKind
 from decentral.launch.hosts.probe import absolute_path
 from decentral.launch.hosts.user_modules import folder_variables
+from decentral.system import find_c_function, raise_open_file_limit
 
 _TERM_TIMEOUT_S = 1.0
 _KILL_TIMEOUT_S = 0.8
@@ -47,6 +48,35 @@ except OSError as error:
 ``setpriv`` can do this only since util-linux 2.33. A ``preexec_fn`` could deadlock on a lock that another
 thread held at the time of the fork.
 """
+_WATCH_PARENT = """
+import os, signal, subprocess, sys, threading, time
+
+parent, *command = sys.argv[1:]
+
+def watch():
+    while os.getppid() == int(parent):
+        time.sleep(0.1)
+    os.killpg(os.getpid(), signal.SIGKILL)
+
+threading.Thread(target=watch, daemon=True).start()
+signal.signal(signal.SIGTERM, lambda *_: None)  # the whole group receives it, so wait for the program
+try:
+    program = subprocess.Popen(command)
+except OSError as error:
+    print(f"{command[0]}: {error.strerror}", file=sys.stderr)
+    sys.exit(127)
+os.closerange(0, 2)  # the parent must notice when the program closes its input or output
+if (code := program.wait()) < 0:
+    if code != -signal.SIGKILL:
+        signal.signal(-code, signal.SIG_DFL)
+    signal.raise_signal(-code)
+os._exit(code)
+"""
+"""A wrapper program for systems without a parent-death signal, such as macOS.
+
+It runs a command as its child and ends in the same way as the command. If its own parent dies first, it kills
+its process group.
+"""
 
 
 def spawn(
@@ -56,6 +86,7 @@ def spawn(
 
     Call this function from a thread that lives as long as the child should. When that thread ends, Linux
     sends the child SIGKILL. A milder signal would not do, because srun ignores it if its Slurm node is gone.
+    On macOS, the child is killed only when the whole calling process ends.
 
     The child's standard input and output are pipes. The child runs in its own session, so that Ctrl-C in the
     terminal reaches only the launcher.
@@ -63,8 +94,9 @@ def spawn(
     ``stderr`` must be a file and not a pipe. With the option ControlPersist, ssh stays in the background and
     keeps ``stderr`` open, so reading a pipe would never end.
     """
+    wrapper = _DIE_WITH_PARENT if find_c_function("prctl") else _WATCH_PARENT
     return subprocess.Popen(
-        [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(os.getpid()), *command],
+        [sys.executable, "-I", "-S", "-c", wrapper, str(os.getpid()), *command],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=stderr,
@@ -212,11 +244,13 @@ class ProbeConnection:
         self.process = spawn(command, stderr=self._stderr)
         self._send(program)
 
-    def ask(self, operation: str, timeout_s: float | None = None, **request: Any) -> dict[str, Any]:
+    def ask(
+        self, operation: str, timeout_s: float | None = None, content: Iterable[bytes] = (), **request: Any
+    ) -> dict[str, Any]:
         """Call a function of launch/hosts/probe.py on the host, and return the function's result.
 
         ``operation`` is the name of the function. It receives the keyword arguments ``request`` as one
-        dictionary.
+        dictionary. It can read ``content`` from its standard input.
 
         Raises:
             Unreachable: the connection broke, the result did not come within ``timeout_s``, or the function
@@ -230,7 +264,7 @@ class ProbeConnection:
         timer.start()
         last_other_line = ""
         try:
-            self._send(json.dumps({"do": operation, **request}).encode() + b"\n")
+            self._send(json.dumps({"do": operation, **request}).encode() + b"\n", content)
             while line := self.process.stdout.readline(_MAX_ANSWER_BYTES).decode(errors="replace"):
                 if line.startswith(probe.ANSWER_PREFIX):
                     answer: dict[str, Any] = json.loads(line.removeprefix(probe.ANSWER_PREFIX))
@@ -265,10 +299,11 @@ class ProbeConnection:
             terminate(self.process)
         self._stderr.close()
 
-    def _send(self, data: bytes) -> None:
+    def _send(self, data: bytes, content: Iterable[bytes] = ()) -> None:
         assert self.process.stdin is not None
         with suppress(BrokenPipeError):  # ask() notices that the output has ended, and reports why
             self.process.stdin.write(data)
+            self.process.stdin.writelines(content)
             self.process.stdin.flush()
 
 
@@ -284,6 +319,7 @@ def connect_probes(
 
     With ``patient``, ssh waits longer before it gives up on a silent host.
     """
+    raise_open_file_limit()  # each host takes three files, and macOS allows 256 by default
     connections: dict[str, ProbeConnection] = {}
     try:
         for host in hosts:

@@ -17,13 +17,14 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from decentral.errors import PreflightError
-from decentral.installed import PACKAGE
+from decentral.installed import LACKS_LINKS, PACKAGE
 from decentral.launch.hosts.hosts import DEFAULT_FOLDER, Host, HostKind
 from decentral.launch.hosts.packages import (
     NOT_NEEDED,
     NeededModule,
     files_to_copy,
     find_needed_modules,
+    pin_versions,
     resolve_dependencies,
     total_file_bytes,
 )
@@ -94,7 +95,7 @@ class Software:
 
         Build suffixes such as ``+cpu`` are left out, so each host can get the build that suits it.
         """
-        return "".join(f"{name}=={version.partition('+')[0]}\n" for name, version in self.versions.items())
+        return "".join(f"{name}{version}\n" for name, version in pin_versions(self.installed).items())
 
     def environment_name(self, soabi: str, libc: str) -> str:
         """Return the name of the folder that holds decentral's required packages on a host.
@@ -154,7 +155,16 @@ class Software:
         """Return the request that asks ``host`` which of the needed code, packages and datasets it has.
 
         The function ``probe.look`` runs on the host and answers the request.
+
+        Raises:
+            PreflightError: the launcher runs from a checkout whose symbolic links are missing.
         """
+        if LACKS_LINKS and not host.local:
+            raise PreflightError(
+                f"the checkout {self.root} has no symbolic links, so its code cannot be copied to "
+                f"{host.name}; install it with `pip install .` and run that copy, or clone it with "
+                "`git clone -c core.symlinks=true`"
+            )
         folder = host.folder or DEFAULT_FOLDER
         return {
             "folder": folder,

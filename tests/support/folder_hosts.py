@@ -30,6 +30,7 @@ if not os.path.isdir(home):
     sys.exit(f"ssh: connect to host {words[0]} port 22: Connection refused")
 os.chdir(home)
 os.environ["HOME"] = home
+os.environ["DECENTRAL_SIMULATED_MACOS"] = "off"  # hosts run Linux, even if the launcher does not
 login = [". ./login\\n"] * os.path.exists("login")
 os.execv("/bin/sh", ["sh", "-c", " ".join([*login, *words[1:]])])
 """

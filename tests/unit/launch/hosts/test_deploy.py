@@ -207,14 +207,14 @@ def test_unusable_host_settings_are_rejected(settings: dict[str, str], pattern: 
 
 
 @pytest.mark.slow
-def test_noisy_login_shell_is_rejected_only_when_copying(lab: Lab) -> None:
+def test_noisy_login_shell_does_not_disturb_copying(lab: Lab) -> None:
     host = lab.host("h1")
     (place,) = lab.deploy(host)
     (lab.path / "h1" / "login").write_text("echo 'Welcome!'")
     assert lab.deploy(host) == [place]
     (lab.checkout / "nodes" / "new.py").write_text("")
-    with pytest.raises(PreflightError, match=r"host h1: copying the code failed: .*is your shell clean"):
-        lab.deploy(host)
+    (after,) = lab.deploy(host)
+    assert os.path.exists(f"{after.code}/decentral/nodes/new.py")
 
 
 @pytest.mark.slow

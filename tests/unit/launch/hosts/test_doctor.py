@@ -37,7 +37,7 @@ def look() -> dict[str, Any]:
     return {
         **probe_result,
         **bare,
-        **{"sees_code": False, "has_code": False, "unwritable": None, "unsafe": None, "rsync": True},
+        **{"sees_code": False, "has_code": False, "unwritable": None, "unsafe": None},
     }
 
 
@@ -60,10 +60,6 @@ def test_a_bare_host_gets_code_and_packages(look: dict[str, Any]) -> None:
     [
         ({"unwritable": "No space left on device"}, "No space left on device; set folder"),
         ({"unsafe": "/home belongs to another user"}, "run chmod go-w on it if it is yours"),
-        (
-            {"rsync": False},
-            "it has no rsync, which is needed to copy the code, the environment; install it there",
-        ),
         ({"disk_free": 100 << 20}, "free; free space, or set folder or python for this host"),
         ({**INCOMPATIBLE_PYTHON, "disk_free": 2 << 30}, "its packages need 3072 MiB"),
     ],

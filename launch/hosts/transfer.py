@@ -1,0 +1,96 @@
+"""Copy files to a host over the connection to its probe, the small program that prepares the host.
+
+The copy needs no other program on either machine, so it works the same from Linux and from macOS. Apple's
+versions of rsync refuse or ignore options that decentral would need.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import TypeAlias
+
+from decentral.launch.hosts.probe import COPY_CHUNK_BYTES, FileEntry, digest_file
+from decentral.launch.hosts.remote import ProbeConnection
+
+Files: TypeAlias = Mapping[str, Sequence[str] | None]
+"""File names, grouped by their folder on the launcher. None instead of a list means the whole folder."""
+
+_BATCH_FILES = 10_000
+"""The number of files per request. It limits the size of a message if a dataset has millions of files."""
+_TIMEOUT_S = 30 * 86400.0
+"""A copy has no real time limit, because the link may be slow. ssh notices if the host stops answering."""
+_MACOS_METADATA = ("._", ".DS_Store")
+"""The beginnings of the names of the hidden files that macOS adds to folders."""
+
+
+def copy_files(connection: ProbeConnection, files: Files, target: str, *, by_content: bool = False) -> int:
+    """Copy the ``files`` that a host lacks into its folder ``target``, and return their size in bytes.
+
+    A file on the host is replaced if its size or modification time differs. With ``by_content``, the content
+    is compared instead. Symbolic links are followed, except for relative links that stay inside a folder that
+    is copied whole.
+
+    Raises:
+        OSError: a file on the launcher cannot be read.
+        Unreachable: the connection broke, or the host cannot write a file.
+    """
+    sent_bytes = 0
+    for root, names in files.items():
+        entries = _walk(root) if names is None else (_describe(root, name, by_content) for name in names)
+        while batch := list(islice(entries, _BATCH_FILES)):
+            indexes = connection.ask("compare", _TIMEOUT_S, folder=target, files=batch)["different"]
+            if different := [batch[index] for index in indexes]:
+                content = _read_files(root, different)
+                connection.ask("receive", _TIMEOUT_S, content, folder=target, files=different)
+                sent_bytes += sum(entry.size for entry in different)
+    return sent_bytes
+
+
+def _describe(root: str, name: str, by_content: bool = False) -> FileEntry:
+    """Describe the file or folder ``name`` in ``root``. If it is a symbolic link, describe its target."""
+    path = os.path.join(root, name)
+    status = os.stat(path)
+    size = status.st_size if stat.S_ISREG(status.st_mode) else 0
+    digest = digest_file(path) if by_content else None
+    return FileEntry(name, status.st_mode, size, status.st_mtime_ns, digest)
+
+
+def _walk(root: str, folder: str = "", ancestors: tuple[str, ...] = ()) -> Iterator[FileEntry]:
+    """Yield everything below ``folder``, which is relative to ``root``. A folder comes before its content.
+
+    ``ancestors`` holds the real paths of the folders above, to detect a cycle of symbolic links.
+    """
+    path = os.path.join(root, folder)
+    if (real_path := os.path.realpath(path)) in ancestors:
+        raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
+    for child in sorted(os.listdir(path)):
+        if child.startswith(_MACOS_METADATA):
+            continue
+        name = os.path.join(folder, child)
+        if os.path.islink(child_path := os.path.join(root, name)):
+            link = os.readlink(child_path)
+            if os.path.normpath(os.path.join(folder, link)).split("/")[0] not in ("", ".."):
+                yield FileEntry(name, stat.S_IFLNK, link=link)
+                continue
+        entry = _describe(root, name)
+        if stat.S_ISDIR(entry.mode):
+            yield entry
+            yield from _walk(root, name, (*ancestors, real_path))
+        elif stat.S_ISREG(entry.mode):  # sockets and devices are left out
+            yield entry
+
+
+def _read_files(root: str, entries: Iterable[FileEntry]) -> Iterator[bytes]:
+    """Yield the content of the files in chunks. Each file contributes exactly the size in its entry."""
+    for entry in entries:
+        if remaining := entry.size:
+            with open(os.path.join(root, entry.name), "rb", buffering=0) as file:
+                while remaining:
+                    if not (chunk := file.read(min(remaining, COPY_CHUNK_BYTES))):
+                        raise OSError(errno.EIO, "The file became shorter while it was copied", file.name)
+                    remaining -= len(chunk)
+                    yield chunk
