@@ -16,7 +16,6 @@ COMMANDS = {
     "unshare": "util-linux",
     "sshd": "openssh-server",
     "ssh": "openssh-client",
-    "rsync": "rsync",
 }
 """The Debian package that provides each required command."""
 SLURM_COMMANDS = {"slurmctld": "slurmctld", "slurmd": "slurmd", "srun": "slurm-client", "munged": "munge"}
