@@ -18,6 +18,10 @@ CHECKS = {
 """The attributes that reveal the operating system, by module."""
 SYSTEM_MODULES = {"os", "signal", "select", "socket", "time", "resource", "subprocess"}
 """The modules whose contents depend on the operating system."""
+EXCEPTIONS = {
+    # The probe runs on hosts without decentral. It only reports these values, for pip's conditions (PEP 508).
+    "launch/hosts/probe.py": ["os.name", "platform.system", "sys.platform"],
+}
 
 
 def find_checks(source: str) -> Iterator[str]:
@@ -57,7 +61,7 @@ def test_only_the_system_module_checks_the_operating_system() -> None:
     found = {
         path.relative_to(ROOT).as_posix(): checks
         for path in files
-        if (checks := [*find_checks(path.read_text(encoding="utf-8"))])
+        if (checks := sorted(find_checks(path.read_text(encoding="utf-8"))))
     }
     assert found.pop("decentral/system.py")
-    assert not found, "add a function or constant to decentral/system.py instead"
+    assert found == EXCEPTIONS, "add a function or constant to decentral/system.py instead"
