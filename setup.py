@@ -1,4 +1,4 @@
-"""Record the Git commit that a package is built from, and leave out the code of the documentation website.
+"""Record the Git commit that a package is built from, and add the documentation to the package.
 
 All other settings are in setup.cfg.
 """
@@ -26,11 +26,20 @@ if (ROOT / ".git").exists():
         (ROOT / "decentral" / "commit.json").write_text(json.dumps(about), encoding="utf-8")
 
 
-class BuildWithoutWebsiteCode(build_py):
-    """Install the pages in docs/, but not the Python files there, which only MkDocs uses."""
+class BuildWithDocs(build_py):
+    """Copy the pages in docs/ into the package, because error messages refer to them."""
 
-    def find_package_modules(self, package, package_dir):
-        return [] if package == "decentral.docs" else super().find_package_modules(package, package_dir)
+    pages = tuple(sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("docs/**/*.md")))
+
+    def get_source_files(self):
+        return [*super().get_source_files(), *self.pages]
+
+    def run(self):
+        super().run()
+        for page in self.pages:
+            target = Path(self.build_lib, "decentral", page)
+            self.mkpath(str(target.parent))
+            self.copy_file(page, str(target))
 
 
-setup(cmdclass={"build_py": BuildWithoutWebsiteCode})
+setup(cmdclass={"build_py": BuildWithDocs})

@@ -113,6 +113,8 @@ def test_wheel_is_the_same_with_and_without_links(checkout: Path, tmp_path: Path
 def test_editable_installation_uses_the_files_of_the_checkout(checkout: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(build(checkout, "editable")) as archive:
         archive.extractall(tmp_path / "site")
+    (finder,) = (tmp_path / "site").glob("*_finder.py")
+    assert re.search(r"^NAMESPACES.* = \{\}$", finder.read_text(), re.MULTILINE), "they would change sys.path"
     program = (
         "import site; site.addsitedir('site'); import decentral.results as r, decentral.installed as i;"
         "print(r.__file__, i.RUNS, i.docs_page_path('hosts.md'), i.is_own_file(r.__file__), sep='\\n')"

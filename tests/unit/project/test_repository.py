@@ -69,7 +69,7 @@ def requirement_names(requirements: str) -> set[str]:
 
 
 def test_packages_are_listed() -> None:
-    listed = set(configuration()["options"]["packages"].split()) - {"decentral.docs"}
+    listed = set(configuration()["options"]["packages"].split())
     places = {path.parent.relative_to(ROOT).parts for path in SOURCES}
     assert {
         ".".join(place if place[0] == "decentral" else ("decentral", *place)) for place in places
