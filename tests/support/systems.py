@@ -31,6 +31,7 @@ LINUX_PATHS = (
     "lab",
     "unit/launch/agent",
     "unit/launch/hosts/test_deploy.py",
+    "unit/launch/hosts/test_doctor.py",
     "unit/launch/hosts/test_extra_packages.py",
     "unit/launch/hosts/test_other_platforms.py",
     "unit/launch/hosts/test_slurm.py",

@@ -199,6 +199,7 @@ class TestPlan:
         assert {count: format_bytes(count) for count in counts} == counts
 
     @pytest.mark.parametrize("command", [("validate",), ("run", "--dry-run")])
+    @pytest.mark.linux
     def test_shows_every_arm_and_starts_nothing(
         self, command: tuple[str, ...], tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:

@@ -16,6 +16,7 @@ CGROUP_V1_MOUNT = "36 25 0:31 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memo
 CGROUP_V2_MOUNT = "35 25 0:30 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n"
 
 
+@pytest.mark.linux
 def test_facts_survive_a_msgpack_round_trip(tmp_path: Path) -> None:
     host_facts = collect_facts(tmp_path / "not copied yet")
     assert msgpack.unpackb(msgpack.packb(host_facts)) == host_facts
@@ -113,5 +114,6 @@ class TestMemory:
         self.write(root, f"{folder}/memory.stat", stat)
         assert memory_available(root) == available
 
+    @pytest.mark.linux
     def test_this_machine_has_available_memory(self) -> None:
         assert memory_available() > 1 << 20

@@ -323,6 +323,7 @@ class TestFacts:
 class TestLauncher:
     """Tests of the resources that the launcher's own machine needs."""
 
+    @pytest.mark.linux
     def test_launcher_needs_memory_only_if_it_runs_the_nodes(
         self, tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:

@@ -18,6 +18,7 @@ def devices_for(device: str) -> list[str]:
     return find_devices(arm(train={"device": device}), Digits().load())
 
 
+@pytest.mark.linux
 def test_gpus_are_counted_by_another_process(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Counting MIG slices initializes CUDA, after which a process cannot fork trainers that use a GPU."""
 
@@ -31,6 +32,7 @@ def test_gpus_are_counted_by_another_process(monkeypatch: pytest.MonkeyPatch, tm
     assert [path.name for path in tmp_path.iterdir()] != [str(os.getpid())]
 
 
+@pytest.mark.linux
 def test_failure_to_count_gpus_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def count() -> int:
         raise RuntimeError("the driver is too old")
