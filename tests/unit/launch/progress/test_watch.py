@@ -124,6 +124,7 @@ class TestStatus:
 
     @pytest.mark.slow
     @pytest.mark.parametrize("remote", ["never", "from the start", "since it was resumed"])
+    @pytest.mark.linux
     def test_suspended_launcher_is_reported_with_advice(
         self, remote: str, launcher: subprocess.Popen[str], tmp_path: Path
     ) -> None:
@@ -148,6 +149,7 @@ class TestStatus:
             assert f"kill -CONT {launcher.pid}, then continue with decentral run --resume run and" in text
 
     @pytest.mark.slow
+    @pytest.mark.linux
     def test_killed_launcher_is_reported_with_resume_command(
         self, launcher: subprocess.Popen[str], tmp_path: Path
     ) -> None:
@@ -203,6 +205,7 @@ def test_stop_signals_the_launcher_and_waits_for_it(
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_stop_ends_a_suspended_launcher(launcher: subprocess.Popen[str], tmp_path: Path) -> None:
     launcher.send_signal(signal.SIGSTOP)
     os.waitid(os.P_PID, launcher.pid, os.WSTOPPED | os.WNOWAIT)
