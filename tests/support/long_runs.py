@@ -67,7 +67,7 @@ class LongRun:
 
     def assert_equals_uninterrupted_run(self, *overrides: str) -> None:
         """Assert that the run has the same models and logs as an uninterrupted local run."""
-        options = RunOptions(self.folder / "reference", ("decentral",), "processes", report=False)
+        options = RunOptions(self.folder / "reference", ("decentral",), "inline", report=False)
         reference = run_experiment(load_study_file(self.file, overrides), options, SilentDisplay())
         expected = _read_results(reference)
         assert any("model" in entry for job in expected for entry in job)
