@@ -23,6 +23,7 @@ import numpy as np
 
 from decentral.errors import PreflightError
 from decentral.files.event_log import read_json
+from decentral.files.names import list_files
 from decentral.launch.hosts.reference_results import REFERENCE
 
 EXPERIMENT = """\
@@ -110,7 +111,7 @@ def run_reference() -> ReferenceRun:
 
 def _run_experiment(folder: Path) -> None:
     """Run the experiment in a child process, which writes its run folder into ``folder / "runs"``."""
-    (folder / "reference.toml").write_text(EXPERIMENT, encoding="utf-8")
+    (folder / "reference.toml").write_bytes(EXPERIMENT.encode())
     arguments = "run", str(folder / "reference.toml"), "--out", str(folder / "runs"), "--no-report"
     process = subprocess.Popen(
         [sys.executable, "-P", "-m", "decentral", *arguments],
@@ -151,7 +152,7 @@ def _read_run(manifest_file: Path) -> ReferenceRun:
     manifest = read_json(manifest_file)
     (entry,) = manifest["jobs"]
     job = manifest_file.parent / entry["folder"]
-    logs = sorted(job.glob("nodes/*.jsonl"))
+    logs = list_files(job / "nodes", "*.jsonl")
     events = [json.loads(line) for log in logs for line in log.read_bytes().splitlines()]
     rounds = [event for event in events if event["event"] == "round"]
     with np.load(job / "rows.npz") as partition:
@@ -161,7 +162,7 @@ def _read_run(manifest_file: Path) -> ReferenceRun:
         "data": _hash([manifest["data"], shards]),
         "initial weights": _hash(_draw_initial_weights()),
         "timing": _hash([event[field] for field in _TIMING_FIELDS] for event in rounds),
-        "training": _hash(np.load(path).tolist() for path in sorted(job.glob("models/*.npy"))),
+        "training": _hash(np.load(path).tolist() for path in list_files(job / "models", "*.npy")),
         "evaluation": [event["test_loss"] for event in events if event.get("final")],
     }
     return ReferenceRun(manifest["executor"], entry["compiled"], results)
