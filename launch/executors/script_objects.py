@@ -6,7 +6,6 @@ They are pickled by value with cloudpickle, together with the current values of 
 from __future__ import annotations
 
 import dis
-import importlib
 import io
 import pickle
 import sys
@@ -61,9 +60,8 @@ class _ScriptPickler(cloudpickle.Pickler):  # type: ignore[misc]
                         f"{value.co_qualname} imports one of your modules inside the function"
                     )
         # cloudpickle does not recognize modules that have their own class, such as torch.backends.
-        is_library = isinstance(value, ModuleType) and not is_users_module(value)
-        if is_library and sys.modules.get(value.__name__) is value:
-            return importlib.import_module, (value.__name__,)
+        if isinstance(value, ModuleType) and sys.modules.get(value.__name__) is value:
+            return self.dispatch_table[ModuleType](value)
         tasks = sys.modules.get("decentral.tasks.custom.task")
         if tasks is not None and isinstance(value, type) and value in tasks.task_arguments:
             return partial(tasks.task, **tasks.task_arguments[value]), ()

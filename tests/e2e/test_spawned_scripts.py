@@ -1,0 +1,151 @@
+"""Scripts run their jobs in spawned workers on the simulated macOS, and on ARM Linux."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+from tests.support.user_programs import ENVIRONMENT
+
+pytestmark = [pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(600)]
+
+START = """
+import os, pathlib, sys, threading
+import decentral as dc
+from decentral.launch.executors import spawned
+spawned.count_cores, spawned.estimate_memory_bytes = lambda: 2, lambda *_: 1
+
+experiment = {
+    "name": "tiny",
+    "nodes": 3,
+    "seeds": [1, 2],
+    "algorithm": "dpsgd",
+    "topology": "ring",
+    "data": {"name": "my_task:TASK", "partition": "iid"},
+    "train": {"lr": 0.05, "batch": 8, "local_steps": 2, "compile": False},
+    "run": {"max_rounds": 3, "test_after": 1},
+}
+
+def train(seeds=(1, 2), executor=None, **settings):
+    run = dc.run({**experiment, **settings}, seeds=seeds, out="runs", report=False, executor=executor)
+    arm = run.summary.index[0]
+    return [b"".join(model.tobytes() for model in run.models(arm, seed).values()) for seed in seeds]
+"""
+TASK = """
+import numpy as np, torch
+import decentral as dc
+x = np.random.default_rng(SEED).normal(size=(120, 8))
+y = (x[:, 0] > x[:, 1]).astype(int)
+TASK = dc.task(model=lambda: torch.nn.Linear(8, 2), train=(x[:90], y[:90]), test=(x[90:], y[90:]))
+"""
+ALGORITHM = """
+import config, dataclasses
+
+@dataclasses.dataclass(frozen=True)
+class Shrink:
+    synchronous = False
+
+    def run(self, node):
+        print("shrinks by", config.factor, "in the launcher" if os.getpid() == launcher else "in a worker")
+        for _ in node.rounds():
+            node.train(steps=1)
+            node.apply((config.factor - 1) * node.x)
+
+launcher, config.factor = os.getpid(), 0.5
+del experiment["topology"]
+"""
+
+
+def run_script(folder: Path, code: str, *, macos: bool = True) -> str:
+    """Run ``code`` as a script without a main guard, check that it succeeds, and return its output."""
+    (folder / "script.py").write_text(code, encoding="utf-8")
+    (folder / "config.py").write_text("factor = 1.0\n", encoding="utf-8")
+    path = os.pathsep.join(map(str, [ROOT, *[ROOT / "tests/platforms/macos"] * macos]))
+    environment = {**ENVIRONMENT, "PYTHONPATH": path, "OMP_NUM_THREADS": "8"}
+    result = subprocess.run(
+        [sys.executable, "script.py"],
+        cwd=folder,
+        env=environment,
+        capture_output=True,
+        check=False,
+        timeout=500,
+    )
+    output = (result.stdout + result.stderr).decode()
+    assert result.returncode == 0, output
+    return output
+
+
+def test_classes_of_a_script_with_threads_reach_the_workers(tmp_path: Path) -> None:
+    """The workers also see the value that the script has assigned in another module."""
+    code = """
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+print("the script runs")
+settings = {"algorithm": Shrink, "data": {"name": TASK, "partition": "iid"}}
+assert train(**settings) == train([1], **settings) + train([2], **settings)
+"""
+    output = run_script(tmp_path, START + TASK.replace("SEED", "0") + ALGORITHM + code)
+    assert output.count("the script runs") == 1
+    assert output.count("shrinks by 0.5 in a worker") == 2 * 3
+    assert "one at a time" not in output
+
+
+@pytest.mark.exhaustive
+def test_launcher_runs_the_jobs_that_workers_cannot_rebuild(tmp_path: Path) -> None:
+    (tmp_path / "my_task.py").write_text(TASK.replace("SEED", "None"), encoding="utf-8")
+    code = """
+train()
+quadratic = {"name": "quadratic", "partition": "iid"}
+experiment["data"] = quadratic
+
+source = "from decentral.nodes.dpsgd import ALGORITHM\\nclass Mine(ALGORITHM): pass\\n"
+pathlib.Path("edited.py").write_text(source)
+real_list = spawned._list_sources
+def list_then_edit():
+    sources = real_list()
+    os.utime("edited.py", (0, 0))
+    return sources
+spawned._list_sources = list_then_edit
+train(algorithm="edited:Mine")
+spawned._list_sources = real_list
+"""
+    unpicklable = "config.lock = threading.Lock()\ntrain(algorithm=Shrink)\n"
+    output = run_script(tmp_path, START + code + ALGORITHM + unpicklable)
+    causes = [line for line in output.splitlines() if "jobs now run one at a time" in line]
+    expected = ["gives other results in a new process", "edited.py has changed", "_thread.lock"]
+    assert [text in cause for text, cause in zip(expected, causes, strict=True)] == [True] * 3
+    assert "in a worker" not in output
+
+
+@pytest.mark.parametrize("compare", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
+def test_arm_linux_survives_a_library_that_ignores_the_thread_limit(compare: bool, tmp_path: Path) -> None:
+    """The loss imitates the Arm Compute Library, which keeps the number of threads that it saw at first.
+
+    In a forked job, it waits forever for the launcher's OpenMP threads.
+    """
+    loss = """
+import os
+THREADS = int(os.environ["OMP_NUM_THREADS"])
+
+def loss(outputs, targets):
+    torch.set_num_threads(THREADS)
+    torch.ones(1 << 18).exp()
+    torch.set_num_threads(1)
+    return torch.nn.functional.cross_entropy(outputs, targets)
+
+TASK = dc.task(loss=loss, """
+    task = TASK.replace("SEED", "0").replace("TASK = dc.task(", loss)
+    (tmp_path / "my_task.py").write_text(task, encoding="utf-8")
+    on_arm = """
+import os, torch
+torch.ones(1 << 18).exp()
+real_uname, os.uname = os.uname, lambda: os.uname_result((*real_uname()[:4], "aarch64"))
+import decentral.system
+os.uname = real_uname
+"""
+    code = "models = train([1], 'inline')\n" + "assert models == train([1], 'processes')\n" * compare
+    assert "one at a time" not in run_script(tmp_path, on_arm + START + code, macos=False)
