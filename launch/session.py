@@ -788,7 +788,12 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
             return folder.path
         study = build_study(_restore_inputs(experiment, status.manifest, folder))
         study = replace(study, jobs=[spec for spec in study.jobs if (spec.arm.name, spec.seed) in states])
-        executor, executor_note = adapt_executor(status.manifest["executor"], options.hosts)
+        has_checkpoints = any(
+            spec.arm.checkpoint.enabled for spec in study.jobs if (spec.arm.name, spec.seed) in unfinished
+        )
+        executor, executor_note = adapt_executor(
+            status.manifest["executor"], options.hosts, resumes_checkpoints=has_checkpoints
+        )
         display.before_s = status.elapsed_s
         _check_code_cache(study.jobs, display)
         check_with_data(study, executor)

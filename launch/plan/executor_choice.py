@@ -34,10 +34,22 @@ def choose_executor(requested: ExecutorName | None, hosts: Hosts | None) -> Exec
     return "inline"
 
 
-def adapt_executor(recorded: ExecutorName, hosts: Hosts | None) -> tuple[ExecutorName, str | None]:
-    """Return the executor that resumes or repeats a run, and a note if it is not the ``recorded`` one."""
+def adapt_executor(
+    recorded: ExecutorName, hosts: Hosts | None, *, resumes_checkpoints: bool = False
+) -> tuple[ExecutorName, str | None]:
+    """Return the executor that resumes or repeats a run, and a note if it is not the ``recorded`` one.
+
+    Raises:
+        ConfigError: the executor would have to change although ``resumes_checkpoints`` is true. Each executor
+            can read only its own checkpoints.
+    """
     if recorded == "inline" or CAN_RUN_AGENT or hosts is not None:
         return recorded, None
+    if resumes_checkpoints:
+        raise ConfigError(
+            f"this run's checkpoints can only be resumed with a process per node, but {NEEDS_LINUX}; "
+            f"{HOW_TO_GET_LINUX}, or start the run again on this machine with decentral repeat"
+        )
     return "inline", f"NOTE: the run uses the inline executor here, with the same results: {NEEDS_LINUX}"
 
 

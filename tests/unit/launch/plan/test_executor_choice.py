@@ -55,6 +55,14 @@ def test_inline_is_the_default_only_without_hosts() -> None:
 
 
 @pytest.mark.usefixtures("macos")
+def test_checkpoints_of_node_processes_are_not_resumed_inline() -> None:
+    assert adapt_executor("processes", HOSTS, resumes_checkpoints=True) == ("processes", None)
+    assert adapt_executor("inline", None, resumes_checkpoints=True) == ("inline", None)
+    with pytest.raises(ConfigError, match=r"checkpoints .*--hosts .*WSL"):
+        adapt_executor("processes", None, resumes_checkpoints=True)
+
+
+@pytest.mark.usefixtures("macos")
 def test_plan_names_the_default() -> None:
     result = CliRunner().invoke(app, ["validate", "tiny.toml"])
     assert "executor: inline, the default on macOS" in result.output
