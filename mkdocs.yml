@@ -19,6 +19,7 @@ nav:
   - Getting started:
       - README.md
       - get-started.md
+      - platforms.md
       - tutorial.md
       - questions.md
   - How-to guides:

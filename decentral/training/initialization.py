@@ -40,7 +40,7 @@ def is_reference_platform() -> bool:
     return system.DEFINES_REFERENCE_ROUNDING and torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
 
 
-class ReferenceRounding(DispatchMode):
+class ReferenceRounding(DispatchMode):  # type: ignore[no-untyped-call]
     """A context in which torch rounds uniform and normal random numbers as it does on x86-64 Linux.
 
     torch runs each operation first, so it checks the arguments, creates the tensor and advances the generator

@@ -159,7 +159,7 @@ def _measure_route(
     *,
     token: str,
     deadline_s: float,
-    **options: float,
+    **options: Any,
 ) -> dict[str, Any]:
     """Measure the round-trip time and total bandwidth from the senders to the receivers in ``route``.
 
