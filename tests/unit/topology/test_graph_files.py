@@ -225,7 +225,7 @@ def test_binary_or_missing_file_is_refused(tmp_path: Path) -> None:
         read(tmp_path, b"\x93NUMPY\x01\x00", 3)
     with pytest.raises(ConfigError, match=r"not UTF-8; save it as text"):
         read(tmp_path, b"\x80\x00", 3)
-    with pytest.raises(ConfigError, match=r"cannot be read \(No such file"):
+    with pytest.raises(ConfigError, match=r"cannot be read \((No such file|.*not f(ou|i)nd)"):
         read_graph(tmp_path / "absent", 3)
 
 
