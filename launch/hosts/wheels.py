@@ -63,7 +63,7 @@ class Platform:
     @property
     def pip_options(self) -> list[str]:
         """The options that make pip choose wheels for this platform, preferably the newest builds."""
-        tags = []
+        tags: list[str] = []
         for minor in range(int(self.libc.split(".")[1]) if self.libc else 0, 4, -1):
             tags += filter(None, (f"manylinux_2_{minor}", _LEGACY_TAGS.get(minor)))
         return [
