@@ -99,9 +99,11 @@ def open_machine(name: str) -> Iterator[Machine]:
 def _keep_wine_running(python: str) -> Iterator[None]:
     """Keep one program open under Wine, so that Wine's services neither restart nor count as a test's leak.
 
-    The services end by themselves a few seconds after the last program.
+    The program also starts Wine's desktop. Otherwise a child of the launcher would start the desktop, which
+    would keep that child's output pipes open. All services end a few seconds after the last program.
     """
-    command = [python, "-c", "import sys; print(flush=True); sys.stdin.read()"]
+    code = "import ctypes, sys; ctypes.windll.user32.GetDesktopWindow(); print(flush=True); sys.stdin.read()"
+    command = [python, "-c", code]
     streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
     with subprocess.Popen(command, **streams) as program:
         assert program.stdout.readline(), "Python does not start under Wine"
