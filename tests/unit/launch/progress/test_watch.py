@@ -159,7 +159,7 @@ class TestStatus:
         assert "ended unexpectedly; continue the run with decentral resume run" in text
 
     def test_run_on_another_host_is_shown_and_a_silent_one_cannot_be_stopped(self, tmp_path: Path) -> None:
-        elsewhere = vars(replace(Launcher.current(), host="h9"))
+        elsewhere = vars(replace(Launcher.current(), host="h9", started=-1))
         folder = run_folder(tmp_path / "run", launcher=elsewhere)
         assert "no recent progress was reported; check on host h9" in "\n".join(
             status_lines(read_status(folder))
