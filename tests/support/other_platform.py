@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sysconfig
 import zipfile
 from collections.abc import Sequence
@@ -39,6 +40,7 @@ def make_package(
     """Return the files of a package with one module, by their path in the installation folder."""
     info = f"{name}-{version}.dist-info"
     metadata = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}", f"Requires-Python: {python}"]
+    metadata += [f"Provides-Extra: {extra}" for extra in re.findall(r'extra == "(\w+)"', " ".join(requires))]
     files = {
         f"{name}/__init__.py": code,
         f"{info}/METADATA": "\n".join([*metadata, *(f"Requires-Dist: {each}" for each in requires)]),
