@@ -178,11 +178,16 @@ def _link(original: Path, place: Path) -> None:
     """
     if not os.path.lexists(place):
         link_path(original, place)
-    elif place.is_dir() and not place.is_symlink() and original.is_dir():
+    elif place.is_dir() and not _is_link(place) and original.is_dir():
         for entry in original.iterdir():
-            if entry.is_dir() and not entry.is_symlink() and not os.path.lexists(place / entry.name):
+            if entry.is_dir() and not _is_link(entry) and not os.path.lexists(place / entry.name):
                 (place / entry.name).mkdir()
             _link(entry, place / entry.name)
+
+
+def _is_link(folder: Path) -> bool:
+    """Return whether ``folder`` is a symbolic link or a Windows junction, which ``is_symlink`` misses."""
+    return folder.resolve() != folder.parent.resolve() / folder.name
 
 
 @contextmanager

@@ -10,9 +10,12 @@ import os
 import signal
 import sys
 import threading
+import time
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any, NamedTuple
@@ -28,6 +31,8 @@ from decentral.launch.experiment.pickling import deserialize, serialize
 from decentral.launch.experiment.registry import IMPORT_FAILURES, custom_module_name
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.imports import add_folders, is_users_module, module_variables
+from decentral.launch.hosts.needed_code import is_provided
+from decentral.launch.hosts.opened_files import list_opened_files, watch_opened_files
 from decentral.launch.hosts.remote import ENVIRONMENT
 from decentral.launch.hosts.requirements import estimate_memory_bytes
 from decentral.launch.hosts.user_modules import find_user_modules, import_user_modules
@@ -41,7 +46,7 @@ from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.trainers.fingerprint import warm_up
 from decentral.launch.trainers.local import load_task
 from decentral.launch.worker.agent_channel import ProgressReporter
-from decentral.system import CAN_FORK, INTERRUPT_SIGNALS, count_cores
+from decentral.system import INTERRUPT_SIGNALS, read_change_time_ns
 
 _WORKER_ENVIRONMENT = ENVIRONMENT | {
     "VECLIB_MAXIMUM_THREADS": "1",  # Apple's Accelerate ignores the other thread limits
@@ -50,12 +55,19 @@ _WORKER_ENVIRONMENT = ENVIRONMENT | {
 
 
 class _Setup(NamedTuple):
-    """The first message to a worker. It describes the user's code, and is the same for all workers."""
+    """The first message to a worker. It describes the user's code, and is the same for all workers.
+
+    Attributes:
+        files: the change time of each file that the user's modules have read in the launcher.
+        created_ns: the time at which the launcher has created this message.
+    """
 
     folders: list[str]
     imports: tuple[str, ...]
     script_objects: bytes
     sources: dict[str, tuple[str, int]]
+    files: dict[str, int | None]
+    created_ns: int
 
 
 class _StartJob(NamedTuple):
@@ -88,29 +100,30 @@ class _Worker:
 class SpawningExecutor(InlineExecutor):
     """Runs each job with all its nodes in one process, and several jobs at once without forking.
 
+    Even a single job runs in a worker, because only a new process can limit all libraries to one thread.
+
     Args:
-        specs: all jobs of the run. If only one of them can run at a time, they run in this process. ARM Linux
-            is an exception, because only a new process can limit torch to one thread there.
+        specs: all jobs of the run.
     """
 
     def __init__(self, specs: Sequence[JobSpec]) -> None:
         job_bytes = max((estimate_memory_bytes(spec, spec.arm.nodes, 0) for spec in specs), default=1)
         self._max_workers = max(1, psutil.virtual_memory().available // job_bytes)
-        is_timed = any(spec.depends_on_machine_speed for spec in specs)
-        has_parallel_jobs = min(len(specs), count_cores(), self._max_workers) > 1 and not is_timed
-        super().__init__(parallel=has_parallel_jobs or CAN_FORK)
+        super().__init__(parallel=True)
         self._arms = [spec.arm for spec in specs]
         self._setup: _Setup | None = None
         self._workers: dict[SpawnedChild, _Worker] = {}
         self._inbox = SimpleQueue[tuple[SpawnedChild, Any]]()
         self._forwarded_signals = 0
+        self._launcher_jobs = deque[Job]()
+        """The jobs that this process will run itself. They wait until no worker needs its attention."""
 
     def max_concurrent_jobs(self, jobs: Sequence[Job], cores: int) -> int:
         """Return how many jobs to run at once. The free memory is a further limit here."""
         return min(self._max_workers, super().max_concurrent_jobs(jobs, cores))
 
     def start_job(self, job: Job, display: Progress, interruption: Interruption) -> None:
-        """Send ``job`` to an idle or new worker, or else run it to its end in this process."""
+        """Send ``job`` to an idle or new worker, or else leave it for ``wait_for_job`` to run here."""
         if self._parallel:
             try:
                 self._send_to_worker(job)
@@ -119,7 +132,7 @@ class SpawningExecutor(InlineExecutor):
             else:
                 display.tick()
                 return
-        self._run_in_launcher(job, display, interruption)
+        self._launcher_jobs.append(job)
 
     def close(self) -> None:
         """Kill the workers, and restore this process's thread counts and open-file limit."""
@@ -133,7 +146,10 @@ class SpawningExecutor(InlineExecutor):
         if self._setup is None:
             modules = find_user_modules(self._arms)
             imports = tuple(name for name in modules.imports if name != "__main__")
-            self._setup = _Setup(modules.folders, imports, dump_script_objects(self._arms), _list_sources())
+            objects, sources = dump_script_objects(self._arms), _list_sources()
+            self._setup = _Setup(
+                modules.folders, imports, objects, sources, _list_read_files(), time.time_ns()
+            )
         pickled = serialize(job)
         child = next((child for child, worker in self._workers.items() if worker.job is None), None)
         if child is None:
@@ -173,7 +189,13 @@ class SpawningExecutor(InlineExecutor):
         self._ended_jobs.append(ended)
 
     def _poll(self, display: Progress, interruption: Interruption) -> None:
-        """Pass on signals such as Ctrl-C, then wait briefly for a message from a worker and handle it."""
+        """Pass on signals such as Ctrl-C, then wait briefly for a message from a worker and handle it.
+
+        If no worker has a job, run a job that is left for this process instead.
+        """
+        if self._launcher_jobs and all(worker.job is None for worker in self._workers.values()):
+            self._run_in_launcher(self._launcher_jobs.popleft(), display, interruption)
+            return
         if self._forwarded_signals != (count := interruption.count):
             self._forwarded_signals = count
             # The first interrupt stops the jobs gracefully, and the second kills them.
@@ -218,7 +240,7 @@ class SpawningExecutor(InlineExecutor):
             case _Refused(cause):
                 self._retire(child)
                 self._stop_using_workers(cause, display)
-                self._run_in_launcher(job, display, interruption)
+                self._launcher_jobs.append(job)
 
     def _retire(self, child: SpawnedChild) -> None:
         del self._workers[child]
@@ -270,6 +292,20 @@ def _list_sources() -> dict[str, tuple[str, int]]:
     return sources
 
 
+def _list_read_files() -> dict[str, int | None]:
+    """Return the change time of each of the user's files and folders that the user's modules have read."""
+    paths = {file.path for source, _ in _list_sources().values() for file in list_opened_files(source)}
+    return {path: _find_change_time_ns(path) for path in paths if not is_provided(Path(path))}
+
+
+def _find_change_time_ns(path: str) -> int | None:
+    """Return the time at which ``path`` has last changed, or None if it does not exist."""
+    try:
+        return read_change_time_ns(path)
+    except OSError:
+        return None
+
+
 def _digest_task(executor: InlineExecutor, job: Job) -> str:
     """Return a hash of a short trial training with the task of ``job``, as ``executor`` has loaded it."""
     with skip_breakpoints():
@@ -288,9 +324,7 @@ def serve_jobs(parent: Parent) -> None:
         try:
             with skip_breakpoints():
                 if is_first:
-                    add_folders(setup.folders)
-                    import_user_modules(setup.imports)
-                    load_script_objects(setup.script_objects)
+                    _load_user_code(setup)
                 job = _rebuild_job(command, setup, executor)
         except IMPORT_FAILURES as error:
             parent.send(_Refused(summarize_error(error.__cause__ or error)))
@@ -303,20 +337,41 @@ def serve_jobs(parent: Parent) -> None:
         parent.send(outcome)
 
 
-def _rebuild_job(command: _StartJob, setup: _Setup, executor: InlineExecutor) -> Job:
-    """Unpickle a job, and check that it has the same code and task as in the launcher.
+def _load_user_code(setup: _Setup) -> None:
+    """Import the user's modules, and define the objects of the user's script.
 
     Raises:
-        RunFailed: the code or the task differs.
+        RunFailed: a module has read a file that has changed since the run started.
+    """
+    if setup.imports:
+        watch_opened_files()
+    add_folders(setup.folders)
+    import_user_modules(setup.imports)
+    load_script_objects(setup.script_objects)
+    # The launcher does not know the files of a module that a script has imported before the run.
+    for path, changed_ns in _list_read_files().items():
+        if path not in setup.files and (changed_ns or 0) > setup.created_ns:
+            raise RunFailed(f"{path} has changed since the run started")
+
+
+def _rebuild_job(command: _StartJob, setup: _Setup, executor: InlineExecutor) -> Job:
+    """Unpickle a job, and check that it has the same code, files and task as in the launcher.
+
+    Raises:
+        RunFailed: the code, a file that it has read, or the task differs.
     """
     job: Job = deserialize(command.job)
     for name, source in _list_sources().items():
         if setup.sources.get(name, source) != source:
             raise RunFailed(f"{setup.sources[name][0]} has changed since the run started")
+    for path, changed_ns in setup.files.items():
+        if _find_change_time_ns(path) != changed_ns:
+            raise RunFailed(f"{path} has changed since the run started")
     if command.digest is not None and command.digest != _digest_task(executor, job):
         raise RunFailed(
             f"the task {job.arm.data.name} gives other results in a new process; seed the random numbers "
-            "that create its data, and change torch's settings only in the task's own code"
+            "that create its data, and change torch's settings only in the task's own code; if you already "
+            "do, set OMP_NUM_THREADS=1 and VECLIB_MAXIMUM_THREADS=1 before you start Python"
         )
     return job
 

@@ -219,7 +219,10 @@ class Ssh(HostKind):
         hosts = load_hosts(Path(value))
         if not CAN_RUN_AGENT and (local := [host.name for host in hosts.hosts if host.local]):
             problem = f'host "{local[0]}" is this machine, which runs {SYSTEM_NAME}, but hosts need Linux'
-            hint = "remove that host, or set local = false if ssh reaches a Linux machine under that name"
+            hint = (
+                "remove that host, run without --hosts to use only this machine, or set local = false if ssh "
+                "reaches Linux or WSL under that name"
+            )
             raise ConfigError(format_problem("hosts", value, problem, hint))
         return hosts
 

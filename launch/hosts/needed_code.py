@@ -140,7 +140,7 @@ class _Search:
         for name in _list_imports(self.sources[path], package) if path.suffix == ".py" else ():
             self.add_module(name)
         for file in list_opened_files(path):
-            if not os.path.exists(file.path) or _is_provided(Path(file.path)):
+            if not os.path.exists(file.path) or is_provided(Path(file.path)):
                 continue
             module = self._loaded.get(file.path) or self._loaded.get(file.written_as)
             if module is not None and find_user_locations(module.partition(".")[0]):
@@ -166,7 +166,7 @@ class _Search:
             folder
             for folder in self._opened
             if (path := Path(folder.path)).is_dir() and path not in code_folders
-            if path.name != "__pycache__" and not _is_provided(path)
+            if path.name != "__pycache__" and not is_provided(path)
         ]
 
     def finish(self, inputs: set[Path]) -> UserCode:
@@ -174,7 +174,7 @@ class _Search:
         opened = [
             file
             for file in sorted(self._opened)
-            if os.path.isfile(file.path) and not _is_provided(Path(file.path))
+            if os.path.isfile(file.path) and not is_provided(Path(file.path))
             if Path(file.path).resolve() not in inputs
         ]
         portable = {Path(file.path) for file in opened if self._is_portable(file)}
@@ -306,7 +306,7 @@ def _describe_omitted(path: Path, reason: str, base: Path | None = None) -> Omit
     return entry
 
 
-def _is_provided(path: Path) -> bool:
+def is_provided(path: Path) -> bool:
     """Return whether ``path`` belongs to the system, a package, decentral, or its datasets and cache."""
     folders = [*OWN_FOLDERS, *map(Path, _SYSTEM_FOLDERS)]
     with suppress(PreflightError):

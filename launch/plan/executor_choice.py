@@ -74,10 +74,4 @@ def find_hosts(option: str, value: Any) -> Hosts:
         )
     from decentral.launch.hosts.hosts import KINDS
 
-    hosts = KINDS[option].find_hosts(value)
-    if not CAN_RUN_AGENT and (local := next((host for host in hosts.hosts if host.local), None)):
-        raise ConfigError(
-            f"host {local.name} in {hosts.source} is this machine, which runs {SYSTEM_NAME}, but hosts need "
-            "Linux or WSL; remove this host, or run without --hosts to use only this machine"
-        )
-    return hosts
+    return KINDS[option].find_hosts(value)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 
 from decentral.launch.executors import spawned
 from decentral.launch.executors.spawned import SpawningExecutor
+from decentral.launch.hosts.opened_files import watch_opened_files
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.process.signals import Interruption
 from decentral.launch.run_folder.folder import JobFolder
@@ -27,10 +29,8 @@ Create: TypeAlias = Callable[..., SpawningExecutor]
 
 @pytest.fixture
 def create(monkeypatch: pytest.MonkeyPatch) -> Iterator[Create]:
-    """A function that creates the executor of a Mac with two cores for some arms."""
-    monkeypatch.setattr(spawned, "CAN_FORK", False)
-    monkeypatch.setattr(spawned, "count_cores", lambda: 2)
-    monkeypatch.setattr(spawned, "estimate_memory_bytes", lambda *_: 1)
+    """A function that creates the executor for some arms, on a machine with memory for only one job."""
+    monkeypatch.setattr(spawned, "estimate_memory_bytes", lambda *_: 2**60)
     with ExitStack() as stack:
         yield lambda *arms: stack.enter_context(closing(SpawningExecutor([compose_job(a, 1) for a in arms])))
 
@@ -57,21 +57,66 @@ def test_workers_are_reused_until_a_users_class_may_have_left_state(create: Crea
     assert psutil.Process().pid not in pids
 
 
-def test_single_job_runs_in_the_launcher_and_stops_at_the_second_signal(
-    create: Create, tmp_path: Path
+READING_MODULE = """
+from dataclasses import dataclass
+from pathlib import Path
+
+STEPS = int(Path(__file__).with_name("steps.txt").read_text())
+
+@dataclass(frozen=True)
+class Reading:
+    synchronous = False
+
+    def run(self, node):
+        for _ in node.rounds():
+            node.train(steps=STEPS)
+"""
+
+
+@pytest.mark.parametrize("is_recorded", [True, pytest.param(False, marks=pytest.mark.exhaustive)])
+def test_edited_file_of_a_users_module_does_not_reach_later_jobs(
+    is_recorded: bool, create: Create, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (code := tmp_path / "code").mkdir()
+    (code / "reads_steps.py").write_text(READING_MODULE)
+    (code / "steps.txt").write_text("1")
+    monkeypatch.syspath_prepend(code)
+    watch_opened_files()
+    if not is_recorded:  # as if a script had imported the module before the run
+        monkeypatch.setattr(spawned, "list_opened_files", lambda _: [])
+    try:
+        settings = arm(algorithm={"name": "reads_steps:Reading"}, topology=None, fragments={"count": 1})
+        executor, display = create(settings, settings), SilentDisplay()
+        before = run(settings, tmp_path / "before", executor=executor, display=display)
+        assert display.notes == []
+        (code / "steps.txt").write_text("2")
+        after = run(settings, tmp_path / "after", executor=executor, display=display)
+    finally:
+        sys.modules.pop("reads_steps", None)
+    assert after.models.tobytes() == before.models.tobytes()
+    assert "steps.txt has changed since the run started" in display.notes[0]
+
+
+def test_job_in_the_launcher_waits_for_the_workers_and_stops_at_the_second_signal(
+    create: Create, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def press_twice(node: int, round_: int) -> None:
         signal.raise_signal(signal.SIGINT)
         signal.raise_signal(signal.SIGINT)
         pytest.fail("the second signal must stop the job at once")
 
-    job = Job(compose_job(arm(), 1), JobFolder(tmp_path), identity="kept")
+    first = Job(compose_job(arm(), 1), JobFolder(tmp_path / "first"))
+    job = Job(compose_job(arm(), 1), JobFolder(tmp_path / "second"), identity="kept")
     executor, display = create(arm()), SilentDisplay(press_twice)
     with Interruption().installed() as interruption:
+        executor.start_job(first, display, interruption)
+        monkeypatch.setattr(spawned, "serialize", lambda _: 1 / 0)  # no worker can get the second job
         executor.start_job(job, display, interruption)
+        ended, outcome = executor.wait_for_job(SilentDisplay(), interruption)
+        assert (ended, outcome.state) == (first, "done")
         ended, outcome = executor.wait_for_job(display, interruption)
     assert (ended, outcome.state, outcome.cause) == (job, "interrupted", "interrupted by the user")
-    assert read_pid(tmp_path) == psutil.Process().pid
+    assert read_pid(tmp_path / "first") != read_pid(tmp_path / "second") == psutil.Process().pid
 
 
 @pytest.mark.parametrize(

@@ -32,9 +32,10 @@ def macos(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(executor_choice, "CAN_USE_HOSTS", True)
     monkeypatch.setattr(executor_choice, "SYSTEM_NAME", "macOS")
     monkeypatch.setattr(data_checks, "CAN_RUN_AGENT", False)
+    monkeypatch.setattr("decentral.launch.hosts.hosts.CAN_RUN_AGENT", False)
     monkeypatch.chdir(tmp_path)
     Path("tiny.toml").write_text(EXPERIMENT, encoding="utf-8")
-    Path("local.txt").write_text("gpu1\nlocalhost\n", encoding="utf-8")
+    Path("local.txt").write_text("localhost\n", encoding="utf-8")
 
 
 def test_linux_keeps_a_process_per_node(monkeypatch: pytest.MonkeyPatch) -> None:
