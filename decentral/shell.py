@@ -12,18 +12,16 @@ _PLAIN_ON_WINDOWS = re.compile(r"--[\w-]+|(?!-)[\w=+:./\\-]+", re.ASCII)
 """The words that need no quotes. PowerShell would split a word such as ``-a.b`` at the dot."""
 
 
-def format_command(words: Sequence[str], comment: str = "", shell: Shell | None = None) -> str:
+def format_command(words: Sequence[str], shell: Shell | None = None) -> str:
     """Return the command line that runs ``words`` in ``shell``, which is the user's shell by default.
 
-    ``comment`` follows the command. cmd has no comments at the end of a line, so there it gets its own line.
+    Print any remark on a separate line. Neither cmd nor an interactive zsh treats ``#`` as a comment.
     """
     shell = shell or find_shell()
     line = " ".join(quote_argument(word, shell) for word in words)
     if shell in ("powershell", "pwsh") and line.startswith("'"):
         line = f"& {line}"  # otherwise PowerShell reads the quoted program as a string
-    if not comment:
-        return line
-    return f"{line}\nrem {comment}" if shell == "cmd" else f"{line}  # {comment}"
+    return line
 
 
 def quote_argument(word: str, shell: Shell | None = None) -> str:

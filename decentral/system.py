@@ -149,10 +149,11 @@ def max_open_files() -> int:
         return hard
 
 
-def raise_open_file_limit() -> Callable[[], None]:
+def raise_open_file_limit(*, if_below: int | None = None) -> Callable[[], None]:
     """Let this process open as many files as the system allows. Return a function that undoes the change.
 
-    The default limit is 256 files on macOS, and 1024 on many Linux hosts.
+    The default limit is 256 files on macOS, and 1024 on many Linux hosts. With ``if_below``, a limit of at
+    least that many files stays as it is.
     """
     if sys.platform == "win32":
         return lambda: None
@@ -160,6 +161,8 @@ def raise_open_file_limit() -> Callable[[], None]:
         import resource
 
         previous = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if if_below is not None and (previous[0] == resource.RLIM_INFINITY or previous[0] >= if_below):
+            return lambda: None
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_open_files(), previous[1]))
         return lambda: resource.setrlimit(resource.RLIMIT_NOFILE, previous)
 

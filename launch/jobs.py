@@ -151,7 +151,7 @@ class JobScheduler:
         if outcome.distrust:
             display.note(f"NOT TRUSTWORTHY: {job.spec.name}: {'; '.join(outcome.distrust)}")
         self._unwritten.append((job, outcome, wall_s))
-        if outcome.state == "interrupted" or (
+        if (outcome.state == "interrupted" and self._executor.was_launcher_absent) or (
             outcome.state == "failed" and not _can_run_other_jobs(outcome, job)
         ):
             self._waiting.clear()

@@ -10,7 +10,12 @@ import typer
 
 from decentral.installed import RUNS
 from decentral.launch.cli.options import OptionalRunArgument, OutOption
-from decentral.launch.cli.output import format_resume_command, handle_errors, print_table
+from decentral.launch.cli.output import (
+    describe_resume_point,
+    format_resume_command,
+    handle_errors,
+    print_table,
+)
 
 if TYPE_CHECKING:
     from decentral.launch.progress.watch import RunStatus
@@ -65,7 +70,7 @@ def logs(
 ) -> None:
     """Show the logs of the current or most recent job of a run."""
     from decentral.launch.progress.watch import LogFollower, find_run
-    from decentral.launch.run_folder.folder import resolve_run_folder
+    from decentral.launch.run_folder.folder import TUNING, resolve_run_folder
 
     run, source = [*(words or []), None, None][:2]
     if len(words or []) > 2:
@@ -74,12 +79,10 @@ def logs(
             "server, observer, timekeeper or launcher"
         )
         raise typer.BadParameter(message)
-    if (
-        source is None
-        and run is not None
-        and not (resolve_run_folder(Path(run), out) / "manifest.json").exists()
-    ):
-        run, source = None, run  # the only argument is not a run, so it selects the log
+    if source is None and run is not None:
+        folder = resolve_run_folder(Path(run), out)
+        if not any((each / "manifest.json").exists() for each in (folder, folder / TUNING)):
+            run, source = None, run  # the only argument is not a run, so it selects the log
     run_status = find_run(None if run is None else Path(run), out)
     follower = LogFollower(source, count, typer.echo)
     follower.show(run_status)
@@ -115,5 +118,7 @@ def _show_status(run_status: RunStatus, *, err: bool = False) -> None:
         typer.echo(line, err=err)
     options = [] if run_status.detached is None else ["--detach"]
     if run_status.life == "ended" and (command := format_resume_command(run_status.run, options)) is not None:
-        hosts_hint = "; add the same --hosts" * any(host.get("remote") for host in run_status.hosts)
-        typer.echo(f"  resume   {command}{hosts_hint}", err=err)
+        typer.echo(f"  next     {describe_resume_point(run_status.run)}", err=err)
+        if any(host.get("remote") for host in run_status.hosts):
+            typer.echo("  note     add the same --hosts as before to the following command", err=err)
+        typer.echo(f"  resume   {command}", err=err)

@@ -6,7 +6,7 @@ import io
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -139,25 +139,34 @@ def program_command() -> list[str]:
 
 
 def format_resume_command(run: Path, options: Sequence[str]) -> str | None:
-    """Return a shell command that resumes ``run``, or None if no job is left to resume.
+    """Return a shell command that resumes ``run``, or None if no job is left to resume."""
+    if not _list_unfinished_jobs(run):
+        return None
+    return format_command([*program_command(), "resume", str(run), *options])
 
-    The command ends with a shell comment that says from which round a job will continue.
-    """
-    from decentral.launch.progress.watch import read_status
+
+def describe_resume_point(run: Path) -> str:
+    """Say from which round one of the unfinished jobs of ``run`` will continue."""
     from decentral.launch.run_folder.checkpoints import find_latest_checkpoint
     from decentral.launch.run_folder.folder import JobFolder
 
-    unfinished = []
-    with suppress(ConfigError):
-        status = read_status(run)
-        unfinished = [job for job in status.manifest["jobs"] if job["state"] != "done"]
+    unfinished = _list_unfinished_jobs(run)
     if not unfinished:
-        return None
-    words = [*program_command(), "resume", str(run), *options]
-    for job in unfinished:
-        checkpoint, _ = find_latest_checkpoint(JobFolder(status.folder / job["folder"]))
+        return "no job is left to resume"
+    for name, folder in unfinished:
+        checkpoint, _ = find_latest_checkpoint(JobFolder(folder))
         if checkpoint is not None:
-            resume_point = f"resumes from its checkpoint at round {checkpoint.rounds}"
-            return format_command(words, f"{job['arm']} seed {job['seed']} {resume_point}")
-    first_job = f"{unfinished[0]['arm']} seed {unfinished[0]['seed']}"
-    return format_command(words, f"there is no checkpoint: {first_job} restarts from round 0")
+            return f"{name} resumes from its checkpoint at round {checkpoint.rounds}"
+    return f"there is no checkpoint: {unfinished[0][0]} restarts from round 0"
+
+
+def _list_unfinished_jobs(run: Path) -> list[tuple[str, Path]]:
+    """Return the name and folder of each unfinished job of ``run``. A run without a manifest has none."""
+    from decentral.launch.progress.watch import read_status
+
+    try:
+        status = read_status(run)
+    except ConfigError:
+        return []
+    jobs = (job for job in status.manifest["jobs"] if job["state"] != "done")
+    return [(f"{job['arm']} seed {job['seed']}", status.folder / job["folder"]) for job in jobs]

@@ -79,7 +79,8 @@ def repeat(
     except DecentralError as error:
         if error.run_folder is not None:
             words = [*program_command(), "repeat", str(original), "--compare", str(error.run_folder)]
-            error.add_note(format_command(words, "compares the finished jobs"))
+            error.add_note("To compare the finished jobs, use this command:")
+            error.add_note(format_command(words))
         raise
     typer.echo(f"repetition: {repetition}")
     _show_verdict(compare_repetition(original, repetition))

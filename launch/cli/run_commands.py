@@ -25,6 +25,7 @@ from decentral.launch.cli.options import (
     with_run_options,
 )
 from decentral.launch.cli.output import (
+    describe_resume_point,
     format_resume_command,
     handle_errors,
     ignore_output_errors,
@@ -144,6 +145,7 @@ def launch(
         if run is not None and not isinstance(error, ConfigError):
             command = format_resume_command(run, _arguments_to_repeat(params))
             if command is not None:
+                error.add_note(f"To resume the run, use this command ({describe_resume_point(run)}):")
                 error.add_note(command)
         raise
     finally:

@@ -102,6 +102,10 @@ class ClusterExecutor(Executor):
         self._job_numbers = count(1)
         self._running: dict[int, JobLoop] = {}
 
+    @property
+    def was_launcher_absent(self) -> bool:
+        return self._absence_cause is not None
+
     def start_early(self) -> None:
         """Begin to start each host's agent process in the background, so that ``start`` takes less time.
 
@@ -203,6 +207,7 @@ class ClusterExecutor(Executor):
             # Hosts that are still starting are silent anyway, so only a pause of the launcher is evidence.
             broken = [each for each in self._connections.values() if each.remote and each.ended]
             if self._absence is not None and (cause := self._absence.explain(broken[:1])) is not None:
+                self._absence_cause = cause
                 raise Interrupted(cause)
             raise PreflightError("\n".join(self._problems))
         return {
@@ -343,7 +348,14 @@ class ClusterExecutor(Executor):
 
     def _check_for_absence(self, remote: Sequence[AgentConnection], display: Progress) -> None:
         """Interrupt all jobs if this machine is the reason why a connection in ``remote`` has broken."""
-        if self._absence is None or (cause := self._absence.explain(remote)) is None:
+        if self._absence is None:
+            return
+        uses_local_host = any(
+            not connection.remote and not connection.ended
+            for name, connection in self._connections.items()
+            if name in self._eligible_hosts or not self._one_host_per_job
+        )
+        if (cause := self._absence.explain(remote, uses_local_host=uses_local_host)) is None:
             return
         self._absence_cause = cause
         display.note(

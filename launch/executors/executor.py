@@ -55,6 +55,11 @@ class Executor:
     def __init__(self) -> None:
         self._ended_jobs: deque[tuple[Job, Outcome]] = deque()
 
+    @property
+    def was_launcher_absent(self) -> bool:
+        """Whether the hosts have given up after losing contact with the launcher, so no job can start."""
+        return False
+
     def start_job(self, job: Job, display: Progress, interruption: Interruption) -> None:
         """Start ``job``. Executors that run only one job at a time return only after the job has ended."""
         raise NotImplementedError

@@ -50,11 +50,14 @@ class AbsenceDetector:
                 self._forget_at_s = None
             self._last_wall_s, self._last_monotonic_s = wall_s, monotonic_s
 
-    def explain(self, connections: Sequence[AgentConnection]) -> str | None:
+    def explain(self, connections: Sequence[AgentConnection], *, uses_local_host: bool = False) -> str | None:
         """Return the cause if some of ``connections`` have just broken because of this machine, or else None.
 
         ``connections`` lead to all other machines that were still in use. Call this method after every read
         from them, even if none has broken.
+
+        With ``uses_local_host``, this machine is one of the hosts, so the run may be able to continue without
+        the others. Their silence then counts as their own failure, unless this process has paused.
         """
         self.tick()  # after a pause, this thread may run before the thread that sends the heartbeats
         is_broken = any(connection.ended or connection.lost for connection in connections)
@@ -73,7 +76,8 @@ class AbsenceDetector:
                 return f"this machine was asleep for {duration}, and {consequence}"
             return f"the launcher was suspended for {duration} (for example by Ctrl-Z), and {consequence}"
         # With one host, nothing shows which end of the connection has failed.
-        if len(connections) > 1 and all(connection.silent_s > MIN_SILENCE_S for connection in connections):
+        are_all_silent = all(connection.silent_s > MIN_SILENCE_S for connection in connections)
+        if len(connections) > 1 and are_all_silent and not uses_local_host:
             return (
                 f"all {len(connections)} hosts fell silent at once, so this machine has probably lost its "
                 f"network connection, and {consequence}"

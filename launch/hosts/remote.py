@@ -319,7 +319,9 @@ def connect_probes(
 
     With ``patient``, ssh waits longer before it gives up on a silent host.
     """
-    raise_open_file_limit()  # each host takes three files, and macOS allows 256 by default
+    # A connection takes three files, and a host can have several connections. They may outlive this block, so
+    # the limit cannot be lowered again.
+    raise_open_file_limit(if_below=128 + 12 * len(hosts))
     connections: dict[str, ProbeConnection] = {}
     try:
         for host in hosts:

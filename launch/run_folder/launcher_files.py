@@ -6,8 +6,10 @@ launcher, so a file from before a resume has no effect.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Any
 
 from decentral.files.event_log import read_json
 from decentral.launch.run_folder.folder import TUNING, RunFolder
@@ -51,7 +53,7 @@ def record_detached(run: Path, exit_code: int | None) -> None:
 def read_detached(run: Path, launcher: Launcher) -> DetachedLauncher | None:
     """Return the record of the detached ``launcher`` of ``run``, or None if that launcher is not detached."""
     record = read_json(run / DETACHED_FILE)
-    if record.get("launcher") != asdict(launcher):
+    if not _names_launcher(record, launcher):
         return None
     return DetachedLauncher(run / LAUNCHER_LOG, record.get("exit_code"))
 
@@ -68,6 +70,17 @@ def write_stop_request(run: Path, launcher: Launcher, *, now: bool) -> None:
 def read_stop_request(run: Path, launcher: Launcher) -> int:
     """Return to how many presses of Ctrl-C the request to ``launcher`` corresponds, or 0 if there is none."""
     request = read_json(run / STOP_FILE)
-    if request.get("launcher") != asdict(launcher):
+    if not _names_launcher(request, launcher):
         return 0
     return 2 if request.get("now") else 1
+
+
+def _names_launcher(record: Mapping[str, Any], launcher: Launcher) -> bool:
+    """Return whether ``record`` is about ``launcher``, judging by the process ID and the start time.
+
+    The host name is not compared, because a Mac can change its name when it joins another network.
+    """
+    named = record.get("launcher")
+    if not isinstance(named, dict):
+        return False
+    return (named.get("pid"), named.get("started")) == (launcher.pid, launcher.started)

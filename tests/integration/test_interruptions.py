@@ -71,13 +71,13 @@ def test_last_output_line_is_a_working_resume_command(tmp_path: Path) -> None:
         wait_for("no checkpoint", lambda: list(run.run_folder.glob(checkpoint_glob)), START_TIMEOUT_S)
         run.process.send_signal(signal.SIGINT)
         assert run.wait_for_exit() == 5, run.output
-        before, last = run.output.splitlines()[-2:]
+        before, remark, last = run.output.splitlines()[-3:]
         assert before.startswith("decentral: interrupted")
-        command = shlex.split(last, comments=True)
+        command = shlex.split(last)
         resume = [sys.executable, "-m", "decentral", "resume", str(run.run_folder)]
         assert command == [*resume, "--hosts", str(hosts), "--no-report"]
-        comment, round_ = last.rsplit(" ", 1)
-        assert comment.endswith("  # synchronous seed 1 resumes from its checkpoint at round")
+        remark, round_ = remark.removesuffix("):").rsplit(" ", 1)
+        assert remark.endswith("(synchronous seed 1 resumes from its checkpoint at round")
         variables = {**os.environ, "PYTHONPATH": str(ROOT)}
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=variables) as resumed:
             known = set(run.run_folder.glob(checkpoint_glob))

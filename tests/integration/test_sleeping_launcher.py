@@ -56,7 +56,9 @@ def test_suspended_launcher_says_so_and_resumes_with_the_same_results(
         for i in (1, 2)
     ]
     hosts.write_text("".join(tables))
-    overrides = "seeds=[1, 2, 3]", "run.on_node_failure=continue"
+    # One job has to wait. Two whole jobs or four divided jobs run at the same time.
+    seeds = [1, 2, 3] if "runs" in layout else [1, 2, 3, 4, 5]
+    overrides = f"seeds={seeds}", "run.on_node_failure=continue"
     options = "--hosts", hosts, "--no-report", *layout[:2]
     settings = [word for override in overrides for word in ("--set", override)]
     command = long_run.command("run", long_run.file, *options, *layout[2:], *settings)

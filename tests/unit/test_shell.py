@@ -53,13 +53,13 @@ def test_words_are_quoted_for_each_windows_shell(
 @pytest.mark.parametrize(
     ("shell", "expected"),
     [
-        ("posix", "'my python' resume  # from round 3"),
-        ("cmd", '"my python" resume\nrem from round 3'),
-        ("powershell", "& 'my python' resume  # from round 3"),
+        ("posix", "'my python' resume"),
+        ("cmd", '"my python" resume'),
+        ("powershell", "& 'my python' resume"),
     ],
 )
-def test_program_with_a_space_and_a_comment(shell: Shell, expected: str) -> None:
-    assert format_command(["my python", "resume"], "from round 3", shell) == expected
+def test_program_with_a_space(shell: Shell, expected: str) -> None:
+    assert format_command(["my python", "resume"], shell) == expected
 
 
 @pytest.mark.slow

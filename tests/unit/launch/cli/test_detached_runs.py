@@ -20,7 +20,7 @@ from decentral.launch.process.signals import Interruption
 from decentral.launch.progress import watch
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.stop_requests import StopRequests
-from decentral.launch.run_folder.launcher_files import write_stop_request
+from decentral.launch.run_folder.launcher_files import read_detached, record_detached, write_stop_request
 from decentral.launch.run_folder.manifest import Launcher
 from tests.support.fake_launcher import run_folder
 
@@ -175,3 +175,16 @@ def test_only_login_sessions_are_killed_at_logout(
     os.chmod(tmp_path / "busctl", 0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     assert system.logout_kills_processes(tmp_path / "cgroup") is expected
+
+
+def test_exit_code_is_found_after_the_machine_has_changed_its_name(tmp_path: Path) -> None:
+    record_detached(tmp_path, 5)
+    detached = read_detached(tmp_path, replace(Launcher.current(), host="dhcp-17.example.org"))
+    assert detached is not None
+    assert detached.exit_code == 5
+    assert read_detached(tmp_path, DEAD) is None
+
+
+def test_logs_finds_a_run_that_is_still_tuning(tmp_path: Path) -> None:
+    run = detached_run(tmp_path / "run", DEAD, None, "tuning")
+    assert "the cause" in call("logs", run, "--out", tmp_path / "empty")

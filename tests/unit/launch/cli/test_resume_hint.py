@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from decentral.launch.cli.output import format_resume_command
+from decentral.launch.cli.output import describe_resume_point, format_resume_command
 
 
 def make_run_folder(folder: Path, **states: str) -> Path:
@@ -25,10 +25,8 @@ def test_hint_says_that_a_job_without_a_checkpoint_restarts(
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["/opt/de central/decentral", "run"])
     run = make_run_folder(tmp_path, EL="done", SWIFT="interrupted", DivShare="waiting")
-    assert format_resume_command(run, ["--slurm"]) == (
-        f"'/opt/de central/decentral' resume {run} --slurm  "
-        "# there is no checkpoint: SWIFT seed 1 restarts from round 0"
-    )
+    assert format_resume_command(run, ["--slurm"]) == f"'/opt/de central/decentral' resume {run} --slurm"
+    assert describe_resume_point(run) == "there is no checkpoint: SWIFT seed 1 restarts from round 0"
 
 
 def test_no_hint_for_a_finished_or_unstarted_run(tmp_path: Path) -> None:
@@ -54,4 +52,4 @@ def test_hint_invokes_the_same_program(tmp_path: Path, monkeypatch: pytest.Monke
     ):
         monkeypatch.setattr(sys, "argv", [called])
         monkeypatch.setenv("PATH", path)
-        assert (format_resume_command(run, []) or "").startswith(f"{expected} resume {run}  # ")
+        assert format_resume_command(run, []) == f"{expected} resume {run}"

@@ -117,3 +117,10 @@ def test_suspension_of_a_whole_job_is_not_idle_time(clocks: Clocks) -> None:
     table.record_check()
     clocks.advance(1.0)
     assert table.idle_s() == 1.0
+
+
+def test_silent_hosts_are_lost_while_a_local_host_is_in_use(clocks: Clocks) -> None:
+    detector, hosts = AbsenceDetector(), [host(silent_s=6.5), host(silent_s=6.5)]
+    assert detector.explain(hosts, uses_local_host=True) is None
+    clocks.advance(100, asleep=True)
+    assert "asleep for 100 s" in (detector.explain(hosts, uses_local_host=True) or "")

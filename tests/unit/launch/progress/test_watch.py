@@ -113,7 +113,8 @@ class TestStatus:
             log.write('{"round":20}\n{"round":2')
         output = CliRunner().invoke(app, ["status", str(run)]).stdout
         assert "  reached  EL seed 1: round 19..20\n" in output
-        assert f" resume {run}  # there is no checkpoint: EL seed 1 restarts from round 0\n" in output
+        assert "  next     there is no checkpoint: EL seed 1 restarts from round 0\n" in output
+        assert output.endswith(f" resume {run}\n")
 
     def test_failure_to_write_live_status_does_not_end_the_run(self, tmp_path: Path) -> None:
         display = Progress(LiveFile(RunFolder(tmp_path / "run")))
