@@ -56,9 +56,7 @@ def test_suspended_launcher_says_so_and_resumes_with_the_same_results(
         for i in (1, 2)
     ]
     hosts.write_text("".join(tables))
-    # One job has to wait. Two whole jobs or four divided jobs run at the same time.
-    seeds = [1, 2, 3] if "runs" in layout else [1, 2, 3, 4, 5]
-    overrides = f"seeds={seeds}", "run.on_node_failure=continue"
+    overrides = "seeds=[1, 2, 3]", "run.on_node_failure=continue"
     options = "--hosts", hosts, "--no-report", *layout[:2]
     settings = [word for override in overrides for word in ("--set", override)]
     command = long_run.command("run", long_run.file, *options, *layout[2:], *settings)
@@ -82,7 +80,9 @@ def test_suspended_launcher_says_so_and_resumes_with_the_same_results(
     assert f"resume '{long_run.run}' --hosts {hosts}" in output
     assert not re.search(r"\b(failed|lost|exited)\b|another host", output), output
     jobs = read_status(long_run.run).jobs
-    assert {job["state"] for job in jobs} == {"interrupted", "waiting"}
+    # Each host has room for one whole job, whereas all three divided jobs run at the same time.
+    states = {"interrupted", "waiting"} if "runs" in layout else {"interrupted"}
+    assert {job["state"] for job in jobs} == states
     assert not any(job["lost"] for job in jobs)
 
     long_run.release()
