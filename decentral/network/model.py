@@ -72,6 +72,11 @@ class LinkSettings:
         tcp_window_bytes: The maximum TCP window, in bytes. A connection carries at most this many bytes of
             payload per round trip. This setting requires ``tcp = true``. By default, the window is unlimited.
             To match the default buffers of Linux, use 4194304.
+        sharing_tolerance: Makes large networks with TCP faster to emulate, by sharing the bandwidth
+            approximately. The transfers on a link get new rates only when the link's load misses its
+            bandwidth by more than this fraction. No link ever carries more than its bandwidth plus this
+            fraction. A good value is 0.02. This setting requires ``tcp = true``. By default, the rates of all
+            transfers are recomputed whenever a transfer starts or ends.
     """
 
     concurrency: Annotated[int, Ge(1)] | Literal["all"] = 1
@@ -85,6 +90,7 @@ class LinkSettings:
     jitter_ms: Milliseconds = 0.0
     tcp: bool = False
     tcp_window_bytes: Annotated[int, Ge(4096), Le(2**31)] | None = None
+    sharing_tolerance: Annotated[float, Ge(0.001), Le(0.1)] | None = None
 
     @property
     def overhead_ns(self) -> int:
@@ -184,6 +190,10 @@ class NetworkModel:
                     advice,
                 )
             )
+        if (tolerance := self.settings.sharing_tolerance) is not None and not self.settings.tcp:
+            problem = "this setting approximates how TCP shares bandwidth, but TCP emulation is off"
+            advice = "set network.tcp = true, or remove this key"
+            raise ConfigError(format_problem("network.sharing_tolerance", tolerance, problem, advice))
 
     def _apply_colocation(self, hosts: Sequence[str]) -> None:
         """Validate ``hosts`` (the host name of each node), and make messages within a host instantaneous.
