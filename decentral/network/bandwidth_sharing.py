@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.messages import MessageInfo
 from decentral.network import tcp
+from decentral.network.link_prices import LinkPrices
 from decentral.network.model import NetworkModel
 from decentral.state import Stateful
 
@@ -438,7 +439,8 @@ class TcpConnections(Flows, Stateful):
     NOT_SAVED: ClassVar[str] = "_round_trip_ns _round_trip_bits _largest_window"
 
     def __init__(self, model: NetworkModel) -> None:
-        self._flows = NetworkWideSharing(model)
+        tolerance = model.settings.sharing_tolerance
+        self._flows: Flows = NetworkWideSharing(model) if tolerance is None else LinkPrices(model, tolerance)
         largest = model.settings.tcp_window_bytes
         self._largest_window = math.inf if largest is None else 8.0 * tcp.wire_bytes(largest)
         self._set_round_trips(model)
@@ -481,7 +483,9 @@ class TcpConnections(Flows, Stateful):
             flow = heappop(self._pauses)[2]
             self._send(now_ns, flow, self._windows[flow.sender, flow.item.destination][0])
             return None
-        flow = self._flows.pop()
+        if (sent := self._flows.pop()) is None:  # only the rates have changed
+            return None
+        flow = sent
         pair = flow.sender, flow.item.destination
         began_ns, unsent_bits = self._flowing.pop(flow.order)
         acknowledged_ns = began_ns + self._round_trip_ns.item(pair)
