@@ -50,13 +50,13 @@ class Value:
     ) -> Value:
         builder, operand = self.function.builder, self.function.constant(other, self.type)
         first, second = (operand, self.llvm) if reflected else (self.llvm, operand)
-        name = float_opcode if _is_float(self.type) else integer_opcode
+        name = float_opcode if self.function.is_float(self.type) else integer_opcode
         return Value(self.function, getattr(builder, name)(first, second))
 
     def __add__(self, other: Number) -> Value:
         return (
             self
-            if _is_constant(other, 0) and not _is_float(self.type)
+            if _is_constant(other, 0) and not self.function.is_float(self.type)
             else self._arithmetic(other, "fadd", "add")
         )
 
@@ -82,7 +82,7 @@ class Value:
 
     def _compare(self, predicate: str, other: Number) -> Value:
         builder, operand = self.function.builder, self.function.constant(other, self.type)
-        compare = builder.fcmp_ordered if _is_float(self.type) else builder.icmp_signed
+        compare = builder.fcmp_ordered if self.function.is_float(self.type) else builder.icmp_signed
         return Value(self.function, compare(predicate, self.llvm, operand))
 
     def __lt__(self, other: Number) -> Value:
@@ -104,7 +104,7 @@ class Value:
     def differs(self, other: Number) -> Value:
         """Emit the comparison ``self != other``, which is true if either side is NaN."""
         builder, operand = self.function.builder, self.function.constant(other, self.type)
-        compare = builder.fcmp_unordered if _is_float(self.type) else builder.icmp_signed
+        compare = builder.fcmp_unordered if self.function.is_float(self.type) else builder.icmp_signed
         return Value(self.function, compare("!=", self.llvm, operand))
 
     def __or__(self, other: Value) -> Value:
@@ -150,6 +150,14 @@ class Value:
         convert = {BYTE: builder.uitofp, DOUBLE: builder.fptrunc}.get(dtype, builder.sitofp)
         return Value(self.function, convert(self.llvm, _with_element_type(dtype, FLOAT)))
 
+    def to_double(self) -> Value:
+        """Convert a signed integer to a double."""
+        return Value(self.function, self.function.builder.sitofp(self.llvm, DOUBLE))
+
+    def truncate(self) -> Value:
+        """Round a float or a double toward zero. The result must fit into a 64-bit integer."""
+        return Value(self.function, self.function.builder.fptosi(self.llvm, INTEGER))
+
     def to_integer(self) -> Value:
         """Extend a narrower integer to 64 bits. Bytes are treated as unsigned."""
         builder = self.function.builder
@@ -189,13 +197,16 @@ class Function:
         module: the LLVM module to which the function is added.
         name: the name of the function in the module.
         arguments: the LLVM types of the arguments. Pointer arguments must not alias each other.
+        precision: the type of the function's floating-point arithmetic, ``FLOAT`` or ``DOUBLE``.
 
     Attributes:
         arguments: the run-time values of the arguments.
     """
 
-    def __init__(self, module: ir.Module, name: str, arguments: Sequence[Any]) -> None:
-        self.module = module
+    def __init__(
+        self, module: ir.Module, name: str, arguments: Sequence[Any], precision: Any = FLOAT
+    ) -> None:
+        self.module, self._precision = module, precision
         self.llvm_function = ir.Function(module, ir.FunctionType(ir.VoidType(), arguments), name)
         for argument in self.llvm_function.args:
             if argument.type == POINTER:
@@ -205,6 +216,18 @@ class Function:
         self.builder = ir.IRBuilder(self.llvm_function.append_basic_block("body"))
         self._body = self.builder.block
 
+    def is_float(self, dtype: Any) -> bool:
+        """Return True for a float type and False for a signed integer type, scalar or vector.
+
+        Raises:
+            TypeError: the type is neither. Bytes, and floats that do not have the function's precision, must
+                be converted before any arithmetic.
+        """
+        element = dtype.element if isinstance(dtype, ir.VectorType) else dtype
+        if element not in (self._precision, INTEGER, INT32):
+            raise TypeError(f"numbers of type {element}")
+        return bool(element == self._precision)
+
     def constant(self, value: Any, dtype: Any = INTEGER) -> Any:
         """Convert a number or ``Value`` to an LLVM operand, broadcast if ``dtype`` is a vector type."""
         if isinstance(value, Value):
@@ -212,7 +235,7 @@ class Function:
             return value.broadcast(dtype.count).llvm if needs_broadcast else value.llvm
         if isinstance(dtype, ir.VectorType):
             return ir.Constant(dtype, [self.constant(value, dtype.element)] * dtype.count)
-        if dtype == FLOAT:
+        if dtype == self._precision:
             return ir.Constant(dtype, float(value))
         if int(value) != value:
             raise TypeError(f"{value} beside {dtype}")
@@ -237,6 +260,10 @@ class Function:
         index.add_incoming(next_index, builder.block)
         builder.cbranch(builder.icmp_signed("<", next_index, end), body, after)
         builder.position_at_end(after)
+
+    def when(self, condition: Value) -> Any:
+        """Return a context manager whose block emits code that runs only if ``condition`` is true."""
+        return self.builder.if_then(condition.llvm)
 
     def variables(self, count: int, initial: Number, dtype: Any = FLOAT) -> Variables:
         """Allocate ``count`` mutable local variables, each initialized to ``initial``."""
@@ -296,18 +323,6 @@ class Variables:
 
     def __setitem__(self, index: int, value: Number) -> None:
         self._function.builder.store(self._function.constant(value, self._dtype), self._pointers[index])
-
-
-def _is_float(dtype: Any) -> bool:
-    """Return True for a float type and False for a signed integer type, scalar or vector.
-
-    Raises:
-        TypeError: the type is neither. Bytes and doubles must be converted before any arithmetic.
-    """
-    element = dtype.element if isinstance(dtype, ir.VectorType) else dtype
-    if element not in (FLOAT, INTEGER, INT32):
-        raise TypeError(f"numbers of type {element}")
-    return bool(element == FLOAT)
 
 
 def _is_constant(value: Number, expected: float) -> bool:

@@ -15,6 +15,7 @@ import numpy as np
 
 from decentral import AnyArray, IntArray
 from decentral.compiler.code_cache import load_entry, store_entry
+from decentral.compiler.loops import POINTER, Function
 from decentral.compiler.program import ALIGNMENT, Program
 from decentral.compiler.tensors import Size, UnsupportedError
 from decentral.files.names import list_files
@@ -39,10 +40,7 @@ class CompiledProgram:
     def __init__(self, code: bytes, memory_bytes: int, arrays: int) -> None:
         self._init_args = code, memory_bytes, arrays
         self.memory_bytes = memory_bytes
-        machine, _ = _create_target_machine()
-        self._engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), machine)
-        self._engine.add_object_file(llvm.ObjectFileRef.from_data(code))
-        self._engine.finalize_object()
+        self._engine = _link(code)
         prototype = CFUNCTYPE(None, c_int64, *[c_void_p] * (2 + arrays))
         self._call = prototype(self._engine.get_function_address("batches"))
         memory = np.zeros(memory_bytes + ALIGNMENT, dtype=np.uint8)
@@ -111,6 +109,42 @@ def compile_program(
     return CompiledProgram(
         content[_HEADER_BYTES:], int.from_bytes(content[:_HEADER_BYTES], "little"), len(advances)
     )
+
+
+def compile_function(function: Function, folder: Path | None) -> Callable[..., None]:
+    """Compile a finished ``function``, or load its machine code from the cache ``folder``, unless it is None.
+
+    The function's arguments must be 64-bit integers or pointers. Pass an address for each pointer.
+
+    Raises:
+        OSError: the system forbids executable memory.
+    """
+    llvm.check_jit_execution()
+    machine, cpu_description = _create_target_machine()
+    text = str(function.module)
+    key = "\n".join([text, cpu_description, llvmlite.__version__, _hash_sources(Path(__file__).parent)])
+    path = folder and folder / f"{sha256(key.encode()).hexdigest()[:32]}.o"
+    code = None if path is None else load_entry(path)
+    if code is None:
+        code = _compile_ir(text, machine)
+        if path is not None:
+            store_entry(path, code)
+    engine = _link(code)
+    prototype = CFUNCTYPE(
+        None, *[c_void_p if each.type == POINTER else c_int64 for each in function.arguments]
+    )
+    call = prototype(engine.get_function_address(function.llvm_function.name))
+    vars(call)["engine"] = engine  # The machine code is freed together with its engine.
+    return call
+
+
+def _link(code: bytes) -> Any:
+    """Load object code into this process, and return the LLVM execution engine that owns it."""
+    machine, _ = _create_target_machine()
+    engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), machine)
+    engine.add_object_file(llvm.ObjectFileRef.from_data(code))
+    engine.finalize_object()
+    return engine
 
 
 def _create_target_machine() -> tuple[Any, str]:
