@@ -80,6 +80,7 @@ def open_machine(name: str) -> Iterator[Machine]:
     """Yield the machine ``native``, ``macos``, ``wine`` or ``arm``, with an empty cache of compiled code."""
     with tempfile.TemporaryDirectory() as cache:
         variables = {"DECENTRAL_CACHE": cache, "PYTHONPATH": str(ROOT), "COLUMNS": "200"}
+        variables["MPLBACKEND"] = "agg"  # Windows and macOS would open a window, which needs a screen
         if name == "native":
             yield Machine(name, sys.executable, variables, is_linux=sys.platform == "linux")
         elif name == "macos":
