@@ -10,6 +10,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
+from operator import attrgetter
 from typing import ClassVar, Protocol
 
 import numpy as np
@@ -18,6 +19,7 @@ from numpy.typing import NDArray
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.messages import MessageInfo
 from decentral.network import tcp
+from decentral.network.compiled_sharing import CompiledSharing
 from decentral.network.link_prices import LinkPrices
 from decentral.network.model import NetworkModel
 from decentral.state import Stateful
@@ -227,8 +229,7 @@ class SingleLinkSharing(Flows, Stateful):
         shared_bps = model.uplink_bps if self._by_sender else model.downlink_bps
         self._capacity: list[float] = shared_bps.tolist()
         self._uplink: list[float] = model.uplink_bps.tolist()
-        pair_bps = model.transfer_cap_bps
-        self._pair: list[list[float]] | None = None if pair_bps is None else pair_bps.tolist()
+        self._pair = model.transfer_cap_bps
 
     def update_limits(self, now_ns: int, model: NetworkModel) -> None:
         self.set_limits(model)
@@ -242,7 +243,7 @@ class SingleLinkSharing(Flows, Stateful):
         return (
             uplink_cap
             if self._pair is None
-            else min(uplink_cap, self._pair[flow.sender][flow.item.destination])
+            else min(uplink_cap, self._pair.item(flow.sender, flow.item.destination))
         )
 
     def add(self, now_ns: int, flow: Flow) -> None:
@@ -296,9 +297,10 @@ class SingleLinkSharing(Flows, Stateful):
 
 
 # Row indices in the two arrays of NetworkWideSharing: first the integer array, then the float array. Each
-# flow is one column of both arrays.
+# flow is one column of both arrays. The machine code in sharing_code.py relies on the order of the rows.
 SENDER, DESTINATION, SETTLED, END = range(4)
 CAP, RATE, REMAINING = range(3)
+_get_sender_and_order = attrgetter("sender", "order")
 
 
 class NetworkWideSharing(Flows, Stateful):
@@ -309,16 +311,18 @@ class NetworkWideSharing(Flows, Stateful):
     proportionally fair with TCP.
 
     If several transfers start or end at the same emulated time, the rates are recomputed only once. The
-    transfers are stored as columns of arrays, so that the computation is vectorized.
+    transfers are stored as columns of arrays, so that the computation is vectorized. In all but small jobs,
+    machine code replaces NumPy for this computation, with bit-identical results (see ``CompiledSharing``).
 
     Args:
         model: the network.
     """
 
-    NOT_SAVED: ClassVar[str] = "_card _uplink _downlink _pair _fair_rates"
+    NOT_SAVED: ClassVar[str] = "_card _uplink _downlink _pair _fair_rates _compiled"
 
     def __init__(self, model: NetworkModel) -> None:
         self.set_limits(model)
+        self._compiled = CompiledSharing(proportional=model.settings.tcp)
         self._flows: list[Flow] = []
         # The column of each flow, by Flow.order.
         self._slot: dict[int, int] = {}
@@ -349,9 +353,9 @@ class NetworkWideSharing(Flows, Stateful):
     def add(self, now_ns: int, flow: Flow) -> None:
         self._apply_pending_change(now_ns)
         i, j = flow.sender, flow.item.destination
-        cap = np.inf if self._pair is None else self._pair[i, j]
-        unlimited = self._card[i] == self._card[j] or np.isinf(min(cap, self._uplink[i], self._downlink[j]))
-        is_instant = unlimited or not flow.remaining
+        cap = math.inf if self._pair is None else self._pair.item(i, j)
+        is_unlimited = cap == self._uplink.item(i) == self._downlink.item(j) == math.inf
+        is_instant = is_unlimited or self._card.item(i) == self._card.item(j) or not flow.remaining
         slot = len(self._flows)
         if slot == self._whole.shape[1]:
             self._whole = np.concatenate((self._whole, np.zeros_like(self._whole)), axis=1)
@@ -373,8 +377,8 @@ class NetworkWideSharing(Flows, Stateful):
         return self._next_ns
 
     def pop(self) -> Flow:
-        ends = np.flatnonzero(self._whole[END, : len(self._flows)] == self._next_ns)
-        flow = min((self._flows[slot] for slot in ends), key=lambda flow: (flow.sender, flow.order))
+        (slots,) = (self._whole[END, : len(self._flows)] == self._next_ns).nonzero()
+        flow = min(map(self._flows.__getitem__, slots.tolist()), key=_get_sender_and_order)
         self.abort(self._next_ns, flow)
         return flow
 
@@ -401,7 +405,12 @@ class NetworkWideSharing(Flows, Stateful):
         The caller must first remove the transfers that end exactly at ``now_ns``.
         """
         self._changed_ns = None
-        integers, floats = self._whole[:, : len(self._flows)], self._real[:, : len(self._flows)]
+        count = len(self._flows)
+        if self._compiled.update_rates(
+            now_ns, count, self._whole, self._real, self._card, self._uplink, self._downlink
+        ):
+            return
+        integers, floats = self._whole[:, :count], self._real[:, :count]
         senders, destinations = self._card[integers[SENDER]], self._card[integers[DESTINATION]]
         rates = self._fair_rates(self._uplink, self._downlink, senders, destinations, floats[CAP])
         changed = np.flatnonzero(rates != floats[RATE])
@@ -418,7 +427,8 @@ class NetworkWideSharing(Flows, Stateful):
         ).astype(np.int64)
 
     def _first_end_ns(self) -> int:
-        return int(self._whole[END, : len(self._flows)].min()) if self._flows else INFINITE_NS
+        ends = self._whole[END, : len(self._flows)]
+        return ends.item(ends.argmin()) if self._flows else INFINITE_NS  # argmin is faster than min
 
 
 class TcpConnections(Flows, Stateful):
@@ -436,14 +446,14 @@ class TcpConnections(Flows, Stateful):
         model: the network.
     """
 
-    NOT_SAVED: ClassVar[str] = "_round_trip_ns _round_trip_bits _largest_window"
+    NOT_SAVED: ClassVar[str] = "_model _largest_window"
 
     def __init__(self, model: NetworkModel) -> None:
         tolerance = model.settings.sharing_tolerance
         self._flows: Flows = NetworkWideSharing(model) if tolerance is None else LinkPrices(model, tolerance)
         largest = model.settings.tcp_window_bytes
         self._largest_window = math.inf if largest is None else 8.0 * tcp.wire_bytes(largest)
-        self._set_round_trips(model)
+        self._model = model
         # For each (sender, destination): the window in bits, and the time at which the connection last sent.
         self._windows: dict[tuple[int, int], tuple[float, int]] = {}
         # For each Flow.order: the start time of the window that is being sent, and the number of bits after
@@ -454,22 +464,29 @@ class TcpConnections(Flows, Stateful):
 
     def set_limits(self, model: NetworkModel) -> None:
         self._flows.set_limits(model)
-        self._set_round_trips(model)
+        self._model = model
 
     def update_limits(self, now_ns: int, model: NetworkModel) -> None:
         self._flows.update_limits(now_ns, model)
-        self._set_round_trips(model)
+        self._model = model
 
-    def _set_round_trips(self, model: NetworkModel) -> None:
-        self._round_trip_ns = model.round_trip_ns
-        # Without latency, the bandwidth-delay product is 0. Avoid multiplying an infinite bandwidth by 0.
-        bps = np.where(model.round_trip_ns > 0, model.uncontended_bps, 0.0)
-        self._round_trip_bits = bps * model.round_trip_ns / NS_PER_S
+    def _compute_round_trip_bits(self, sender: int, destination: int) -> float:
+        """Return the bandwidth-delay product of a connection without competing traffic, in bits."""
+        model = self._model
+        round_trip_ns: int = model.round_trip_ns.item(sender, destination)
+        if not round_trip_ns:  # Avoid multiplying an infinite bandwidth by 0.
+            return 0.0
+        bps: float = model.uplink_bps.item(sender)
+        if model.settings.contention == "both":
+            bps = min(bps, model.downlink_bps.item(destination))
+        if model.transfer_cap_bps is not None:
+            bps = min(bps, model.transfer_cap_bps.item(sender, destination))
+        return bps * round_trip_ns / NS_PER_S
 
     def add(self, now_ns: int, flow: Flow) -> None:
         pair = flow.sender, flow.item.destination
         window, sent_ns = self._windows.get(pair, (tcp.INITIAL_WINDOW_BITS, now_ns))
-        window = tcp.window_after_idle(now_ns - sent_ns, window, self._round_trip_ns.item(pair))
+        window = tcp.window_after_idle(now_ns - sent_ns, window, self._model.round_trip_ns.item(pair))
         self._windows[pair] = window, now_ns
         self._send(now_ns, flow, window)
 
@@ -488,7 +505,7 @@ class TcpConnections(Flows, Stateful):
         flow = sent
         pair = flow.sender, flow.item.destination
         began_ns, unsent_bits = self._flowing.pop(flow.order)
-        acknowledged_ns = began_ns + self._round_trip_ns.item(pair)
+        acknowledged_ns = began_ns + self._model.round_trip_ns.item(pair)
         window = self._windows[pair][0]
         if now_ns < acknowledged_ns:
             window = min(window + flow.remaining, self._largest_window)
@@ -512,7 +529,7 @@ class TcpConnections(Flows, Stateful):
 
     def _send(self, now_ns: int, flow: Flow, window: float) -> None:
         """Start sending as many bits of the transfer ``flow`` as the TCP window allows."""
-        fills_link = window >= self._round_trip_bits[flow.sender, flow.item.destination]
+        fills_link = window >= self._compute_round_trip_bits(flow.sender, flow.item.destination)
         max_bits = self._largest_window if fills_link else min(window, self._largest_window)
         unsent_bits = max(0.0, flow.remaining - max_bits)
         self._flowing[flow.order] = now_ns, unsent_bits

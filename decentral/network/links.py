@@ -284,11 +284,13 @@ class Links(Stateful):
 
     def messages_in_flight(self) -> Iterator[tuple[int, MessageInfo]]:
         """Yield (sender, message) for each message that is queued, being sent or about to arrive."""
+        sent = {order for _, order, _ in self._answers}
         for sender, queue in enumerate(self._queues):
             for item in queue:
                 yield sender, item
-            for flow in self._transmitting_flows(sender):
-                yield sender, flow.item
+            for flow in self._active[sender].values():
+                if flow.order not in sent:
+                    yield sender, flow.item
         for at_ns, sender, _, item in self._arrivals:
             if at_ns < INFINITE_NS:
                 yield sender, item
