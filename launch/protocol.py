@@ -407,11 +407,13 @@ class TrainerReply(NamedTuple):
         losses: after training, the mean training loss of each node.
         evaluation: after an evaluation, the metrics and the additional fields for the log.
         lr: the learning rate that a node has asked for.
+        is_reusable: whether ``evaluation`` also holds for requests with an equal model and equal samples.
     """
 
     losses: tuple[float, ...] = ()
     evaluation: tuple[SkipValidation[Scores], SkipValidation[dict[str, Value]]] = ({}, {})
     lr: float = 0.0
+    is_reusable: bool = False
 
 
 FromTrainer: TypeAlias = TrainerReply | ErrorReport

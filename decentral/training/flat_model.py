@@ -147,12 +147,14 @@ class FlatModel:
         self.generators: list[Generator] = []
         self._ignored_paths: set[str] = set()
         self._caches: set[str] = set()
+        self._logs: set[str] = set()
+        self._was_edited = False
         if user_code is not None:
             per_node = [tensors[name] for name in (*dict(shapes), *user_code.statistics)]
             self.snapshot = python_state.Snapshot({"model": self.module, **user_code.roots}, per_node)
             self.generators = [self.snapshot.generators[path] for path in user_code.generators]
             self._ignored_paths = {*user_code.logs, *user_code.generators}
-            self._caches = set(user_code.caches)
+            self._caches, self._logs = set(user_code.caches), set(user_code.logs)
 
     @property
     def x(self) -> FloatArray:
@@ -203,10 +205,8 @@ class FlatModel:
         import torch
 
         self._rebind()
-        if self.snapshot is not None:
-            self.snapshot.reset(
-                self._caches, self._ignored_paths
-            )  # the user may change a variable between calls
+        if self.snapshot is not None:  # The user may change a variable between calls.
+            self._was_edited |= self.snapshot.reset(self._caches, self._ignored_paths)
         self._x.copy_(torch.from_numpy(x))
         for value in self._variances:
             value.clamp_(min=0)  # AD-PSGD and others add model differences, which can make it negative.
@@ -224,6 +224,16 @@ class FlatModel:
             changed := self.snapshot.changed(self._ignored_paths | self._caches)
         ):
             raise RunFailed(describe_change(changed[0]))
+
+    def has_changed_variables(self) -> bool:
+        """Return whether a Python variable that the module reads has changed since the module was built.
+
+        An example is a global variable that the user's algorithm sets. The module may then give different
+        outputs for the same parameters and inputs.
+        """
+        if self.snapshot is None:
+            return False
+        return self._was_edited or bool(self.snapshot.changed(self._logs | self._caches))
 
     def rng_scope(self, seed: int = 0) -> RngScope:
         """Return a context that seeds the global random number generators, and restores them on exit.

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 
     from decentral import FloatArray, IntArray
     from decentral.messages import Message
-    from decentral.training.interfaces import Learner, LoadedTask, Sgd, Split
+    from decentral.training.evaluation_cache import EvaluationCache
+    from decentral.training.interfaces import Learner, LoadedTask, Scores, Sgd, Split
     from decentral.training.losses_and_metrics import UndefinedMetric
 
 
@@ -108,6 +109,14 @@ class TaskOperations(ABC):
         have ``recomputes_statistics`` set.
         """
         raise NotImplementedError
+
+    def get_evaluation_cache(self) -> EvaluationCache[Scores] | None:
+        """Return the cache for this task's metrics, or None if every evaluation must be computed.
+
+        A task may have a cache only while its metrics depend on nothing but the model and the samples. Call
+        this method again before each evaluation.
+        """
+        return None
 
     def move(self, device: str) -> None:
         """Train and evaluate on ``device`` from now on. By default, the task stays on the CPU."""

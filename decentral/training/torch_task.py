@@ -27,6 +27,7 @@ from decentral.training.batch_statistics import (
 from decentral.training.batches import DataSplit, Prepare
 from decentral.training.engines.eager import EagerEngine
 from decentral.training.engines.engine import EngineLearner, TrainingEngine
+from decentral.training.evaluation_cache import EvaluationCache
 from decentral.training.flat_model import (
     FlatModel,
     ModuleBuilder,
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
 
     from decentral.training.codegen.module_step import CompiledModule
     from decentral.training.engines.selection import FastEngines
+    from decentral.training.inspection.python_state import Snapshot
 
 _LAYOUT_SETTINGS = "exchange", "buffers"
 """The task settings that determine the order of the tensors in a flat model."""
@@ -153,7 +155,7 @@ class LoadedTorchTask(TaskOperations):
         torch.backends.cudnn.allow_tf32 = False  # TF32 would round to a 10-bit mantissa.
         torch.zeros(1, device=device)  # Creates the device's RNG, which must exist before it is seeded.
         self._device = device
-        for name in ("_flat_model", "_fast_engines", "_compiled_module", "_rng_scope"):
+        for name in ("_flat_model", "_fast_engines", "_compiled_module", "_rng_scope", "_evaluation_cache"):
             self.__dict__.pop(name, None)
 
     @property
@@ -526,6 +528,30 @@ class LoadedTorchTask(TaskOperations):
         return find_undefined_metrics(
             self._metrics, self._untrained_outputs[split], samples.labels[positions]
         )
+
+    def get_evaluation_cache(self) -> EvaluationCache[Scores] | None:
+        """Return the cache for this task's metrics, or None if every evaluation must be computed.
+
+        Every evaluation draws the same numbers from the global generators, so only the user's own variables
+        can make two equal evaluations differ. The cache is dropped for good when such a variable changes.
+        """
+        if self._evaluation_cache is None or self._findings.is_builtin:
+            return self._evaluation_cache
+        if self._metric_variables.changed() or self._flat_model.has_changed_variables():
+            self._evaluation_cache = None
+        return self._evaluation_cache
+
+    @cached_property
+    def _evaluation_cache(self) -> EvaluationCache[Scores] | None:
+        """The metrics computed on the current device; None for a user's subclass, which may keep state."""
+        return EvaluationCache() if type(self).__module__.startswith("decentral.") else None
+
+    @cached_property
+    def _metric_variables(self) -> Snapshot:
+        """The Python variables that the metric functions can reach, such as counters and generators."""
+        from decentral.training.inspection.python_state import Snapshot
+
+        return Snapshot(self._metrics)
 
     def evaluate(self, x: FloatArray, split: Split, rows: IntArray | None = None) -> Scores:
         """Evaluate the parameter vector ``x`` on ``split``, and return the ``loss`` and the metrics by name.

@@ -2,7 +2,8 @@
 
 The pool imports torch and loads each dataset once, so it can fork a new trainer process almost instantly. The
 pool also queues the nodes' requests and gives each one to the next idle trainer. If a trainer dies, the pool
-therefore knows which requests were affected.
+therefore knows which requests were affected. Of several requests to evaluate equal models on equal samples,
+only one reaches a trainer.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import socket
 import sys
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -40,6 +41,7 @@ from decentral.launch.protocol import (
     AddJob,
     DataLoaded,
     ErrorReport,
+    EvaluateModel,
     JobLoaded,
     RemoveJob,
     Train,
@@ -55,6 +57,7 @@ from decentral.launch.trainers.server import Trainer, train_learners
 from decentral.launch.trainers.slots import Slots
 from decentral.launch.trainers.step_settings import get_step_settings
 from decentral.training.engines.batched import MAX_BATCHED_MODELS
+from decentral.training.evaluation_cache import EvaluationCache
 from decentral.training.interfaces import LoadedTask
 from decentral.transport.channels import Channel
 
@@ -206,6 +209,7 @@ class _Job:
         batch_key: the models of different jobs may be trained together if their jobs have the same key.
         devices: the devices on which the nodes are trained.
         survives_crash: whether the job continues if a trainer dies while working for this job.
+        evaluations: the replies to recent evaluation requests, or None if replies cannot be reused.
         listener: the socket on which the job's nodes connect.
         error: if not empty, all further requests of the job fail with this message.
     """
@@ -215,6 +219,7 @@ class _Job:
     batch_key: str
     devices: list[str]
     survives_crash: bool
+    evaluations: EvaluationCache[TrainerReply] | None
     listener: socket.socket | None = None
     error: str = ""
 
@@ -222,7 +227,8 @@ class _Job:
 class _PendingRequest(NamedTuple):
     """A node's training or evaluation request that has not been answered yet.
 
-    Requests with the same ``batch_key`` may be trained together, unless the key is None.
+    Requests with the same ``batch_key`` may be trained together, unless the key is None. Requests of one job
+    with the same ``evaluation_key`` get the same reply, unless the key is None.
 
     ``is_retry`` means that a training process died while handling this request. The request is then tried
     once more, without other requests. A second crash thus shows which node causes the crashes.
@@ -232,7 +238,14 @@ class _PendingRequest(NamedTuple):
     request: protocol.Request
     job: _Job
     batch_key: tuple[str, int] | None
+    evaluation_key: Hashable = None
     is_retry: bool = False
+
+    def repeats(self, other: _PendingRequest) -> bool:
+        """Return whether the reply to the request ``other`` can also answer this request."""
+        if self.evaluation_key is None or self.job.evaluations is None:
+            return False
+        return self.job is other.job and self.evaluation_key == other.evaluation_key
 
 
 @dataclass
@@ -325,6 +338,7 @@ class TrainerPool:
             batch_key=repr((training.task_key, training.sgd, type(learning.learner(0)))),
             devices=job_devices,
             survives_crash=training.run.on_node_failure == "continue",
+            evaluations=EvaluationCache() if learning.torch_model else None,
         )
         loaded = JobLoaded(learning.measured_ns(), host_fingerprint, job_devices)
         step_settings = [get_step_settings(learning, node) for node in range(len(learning.rows))]
@@ -397,11 +411,22 @@ class TrainerPool:
             request = channel.receive()
             if (job := self._jobs.get(request.job)) is not None:
                 batch_key = (job.batch_key, request.steps) if isinstance(request, Train) else None
-                self._waiting.append(_PendingRequest(channel, request, job, batch_key))
+                self._answer_or_queue(_PendingRequest(channel, request, job, batch_key))
                 return
         self._waiting = deque(pending for pending in self._waiting if pending.channel is not channel)
         self._events.discard(channel)
         channel.close()
+
+    def _answer_or_queue(self, pending: _PendingRequest) -> None:
+        """Answer a request at once if it repeats an earlier evaluation. Otherwise, queue the request."""
+        job = pending.job
+        if isinstance(pending.request, EvaluateModel) and job.evaluations is not None and not job.error:
+            with suppress(Exception):  # A trainer will meet the same error, and report it to the node.
+                pending = pending._replace(evaluation_key=job.trainer.compute_evaluation_key(pending.request))
+            if (reply := job.evaluations.get(pending.evaluation_key)) is not None:
+                pending.channel.send(reply)
+                return
+        self._waiting.append(pending)
 
     # Trainer processes
 
@@ -452,11 +477,14 @@ class TrainerPool:
 
         The process must use one of the job's devices. Also, a node must stay with the same process for all
         training requests of a round. If the node's optimizer state cannot be moved between processes, the
-        node must stay with that process for the whole job.
+        node must stay with that process for the whole job. An evaluation waits while another process
+        computes the same result.
         """
         request, job = pending.request, pending.job
         if trainer.device not in job.devices:
             return False
+        if pending.evaluation_key is not None:
+            return not any(pending.repeats(other.work[0]) for other in self._trainers if other.work)
         if not isinstance(request, Train) or not (request.steps_done or not job.trainer.resumable):
             return True
         previous = self._last_trainer.get((request.job, request.node))
@@ -473,6 +501,21 @@ class TrainerPool:
                 else reply
             )
             pending.channel.send(node_reply)
+            if pending.evaluation_key is not None and isinstance(reply, TrainerReply):
+                self._share_evaluation(pending, reply)
+
+    def _share_evaluation(self, answered: _PendingRequest, reply: TrainerReply) -> None:
+        """Send the ``reply`` of an evaluation to the waiting requests that repeat it, and keep the reply."""
+        job = answered.job
+        if not reply.is_reusable:
+            job.evaluations = None
+        if job.evaluations is None:
+            return
+        job.evaluations.put(answered.evaluation_key, reply)
+        for pending in self._waiting:
+            if pending.repeats(answered):
+                pending.channel.send(reply)
+        self._waiting = deque(pending for pending in self._waiting if not pending.repeats(answered))
 
     def _handle_trainer_exit(self, trainer: _TrainerProcess) -> None:
         """Replace a training process that has died, and retry or reject the requests that it was handling."""

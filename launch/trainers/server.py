@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -21,7 +21,7 @@ from decentral.launch.protocol import (
 )
 from decentral.launch.trainers.local import LocalLearning, train_together
 from decentral.launch.trainers.slots import Slots, read_state, write_state
-from decentral.node.log import Evaluation
+from decentral.launch.trainers.task_evaluation import TaskEvaluation
 from decentral.training.gradients import Scheduled, as_differentiable, check_gradient, get_statistics
 from decentral.training.interfaces import Learner, Resumable, TimeAware
 
@@ -79,7 +79,7 @@ class Trainer:
         self._learners: dict[int, Learner] = {}
         self._rates: dict[int, float] = {}
         self._timed: dict[int, TimeAware] = {}
-        self._evaluations: dict[int, Evaluation] = {}
+        self._evaluations: dict[int, TaskEvaluation] = {}
         self._streams: dict[int, tuple[bytes, np.random.Generator, int]] = {}
         """For each node, the key and the generator of its round, and the number of batches drawn from it."""
 
@@ -142,6 +142,23 @@ class Trainer:
             slots.outputs[node]["model"][start:stop] = x[start:stop]
         return float(loss)
 
+    def _get_evaluation(self, worker: int) -> TaskEvaluation:
+        if worker not in self._evaluations:
+            evaluated = None if worker == len(self.learning.rows) else worker
+            self._evaluations[worker] = self.learning.evaluation(evaluated)
+        return self._evaluations[worker]
+
+    def compute_evaluation_key(self, request: EvaluateModel) -> Hashable:
+        """Return a key that two requests of this job share if they have equal models and equal samples.
+
+        The result is None for the shared initial model. Its metrics were computed before the job started, on
+        the CPU, so they must not replace an evaluation on a GPU.
+        """
+        model, evaluation = self.slots.inputs[request.node]["model"], self._get_evaluation(request.node)
+        if evaluation.get_initial_metrics(model, final=request.final) is not None:
+            return None
+        return evaluation.compute_key(model, final=request.final)
+
     def handle(self, request: Request) -> TrainerReply:
         """Carry out one request and return the reply."""
         match request:
@@ -152,11 +169,10 @@ class Trainer:
             case ReadSchedule(_, node, step, now_ns):
                 return TrainerReply(lr=cast(Scheduled, self._get_learner(node)).learning_rate(step, now_ns))
             case EvaluateModel(_, worker, final):
-                if worker not in self._evaluations:
-                    evaluated = None if worker == len(self.learning.rows) else worker
-                    self._evaluations[worker] = self.learning.evaluation(evaluated)
                 model = self.slots.inputs[worker]["model"]
-                return TrainerReply(evaluation=self._evaluations[worker].evaluate(model, final=final))
+                evaluation = self._get_evaluation(worker).evaluate(model, final=final)
+                is_reusable = self.learning.operations.get_evaluation_cache() is not None
+                return TrainerReply(evaluation=evaluation, is_reusable=is_reusable)
             case MeasureLeakage(_, worker, owner, seen_by):
                 model = self.slots.inputs[worker]["model"]
                 return TrainerReply(

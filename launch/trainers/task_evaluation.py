@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from dataclasses import dataclass
+from functools import cached_property
 from math import nan
 
 import numpy as np
 
 from decentral import FloatArray, IntArray
 from decentral.files.event_log import Value
+from decentral.training.evaluation_cache import hash_array
 from decentral.training.interfaces import (
     LoadedTask,
     Scores,
@@ -22,6 +25,7 @@ class TaskEvaluation:
     """Computes the metrics of a model on the task's evaluation samples.
 
     Evaluations during a job use a fixed subset of the samples. The final evaluation uses all of them.
+    If the task has a cache, equal models are evaluated only once on the same samples.
     """
 
     loaded: LoadedTask
@@ -44,8 +48,40 @@ class TaskEvaluation:
         split, indices = self.final_samples if final else self.periodic_samples
         sample_count = self.loaded.rows(split) if indices is None else int(indices.size)
         log_fields: dict[str, Value] = {"split": self.split_name, "samples": sample_count}
-        if self.common is not None and not final and np.array_equal(x, self.common[0]):
-            return self.common[1], log_fields
+        if (metrics := self.get_initial_metrics(x, final=final)) is not None:
+            return metrics, log_fields
+        cache = operations_of(self.loaded).get_evaluation_cache()
+        if cache is None:
+            return self._compute_metrics(x, split, indices), log_fields
+        key = self.compute_key(x, final=final)
+        if (metrics := cache.get(key)) is None:
+            metrics = self._compute_metrics(x, split, indices)
+            cache.put(key, metrics)
+        return metrics, log_fields
+
+    def get_initial_metrics(self, x: FloatArray, *, final: bool) -> Scores | None:
+        """Return the known metrics of the shared initial model if they apply to ``x``. Otherwise None."""
+        if self.common is None or final or not np.array_equal(x, self.common[0]):
+            return None
+        return self.common[1]
+
+    def compute_key(self, x: FloatArray, *, final: bool) -> Hashable:
+        """Return a key that two evaluations of one task share if they have equal models and equal samples.
+
+        ``x`` includes the node's local parameters and its buffers.
+        """
+        return hash_array(x), self._setup_keys[final]
+
+    @cached_property
+    def _setup_keys(self) -> list[Hashable]:
+        """Everything except the model on which the periodic metrics and the final metrics depend."""
+        shard = hash_array(self.shard) if operations_of(self.loaded).recomputes_statistics else None
+        return [
+            (split, hash_array(indices), shard, self.backdoor)
+            for split, indices in (self.periodic_samples, self.final_samples)
+        ]
+
+    def _compute_metrics(self, x: FloatArray, split: Split, indices: IntArray | None) -> Scores:
         operations = operations_of(self.loaded)
         if operations.recomputes_statistics:
             operations.recompute_statistics(x, self.shard)
@@ -55,4 +91,4 @@ class TaskEvaluation:
             metrics = {**metrics, "backdoor": operations.measure_backdoor(x, split, indices)}
         if np.isnan(x).any():  # A diverged model can still give plausible metrics.
             metrics = dict.fromkeys(metrics, nan)
-        return metrics, log_fields
+        return metrics

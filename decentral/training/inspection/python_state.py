@@ -262,20 +262,23 @@ class Snapshot:
         for variable in self.changed(ignored):
             variable.restore()
 
-    def reset(self, restored: Collection[str], ignored: Collection[str]) -> None:
+    def reset(self, restored: Collection[str], ignored: Collection[str]) -> bool:
         """Make the snapshot and the watched variables agree again, so that only later changes are reported.
 
         Both arguments list variables by dotted names, such as ``model.encoder.steps``. The variables in
         ``restored`` get their saved values back. The variables in ``ignored`` are skipped. For all other
-        variables, the snapshot saves the new values.
+        variables, the snapshot saves the new values. Return whether there were such new values.
         """
+        has_new_values = False
         for variable in self.changed(ignored):
             if variable.path in restored:
                 variable.restore()
             else:
                 variable.value, variable.contents = variable.get(), []
                 self._add_contents(variable, variable.value, variable.path, set())
+                has_new_values = True
         self._explore_queue()
+        return has_new_values
 
     def reaches(self, values: Iterable[object]) -> bool:
         """Return whether any of ``values`` is among the objects that were found while taking the snapshot."""
