@@ -45,14 +45,18 @@ class Stateful:
             CheckpointError: the state has different attributes than this object.
         """
         attributes = vars(self)
-        if mismatched := state.keys() ^ (attributes.keys() - self.NOT_SAVED.split()):
+        self.check_names(state, attributes.keys() - self.NOT_SAVED.split())
+        for name, value in state.items():
+            attributes[name] = _restore_into(attributes[name], value)
+
+    def check_names(self, state: Mapping[str, Any], names: set[str]) -> None:
+        """Raise CheckpointError unless the saved ``state`` has exactly the attributes ``names``."""
+        if mismatched := state.keys() ^ names:
             raise CheckpointError(
                 f"the checkpoint does not match this version of decentral, because {type(self).__name__} "
                 f"differs in {', '.join(sorted(mismatched))}; resume with the version that wrote the "
                 "checkpoint, or run the experiment again"
             )
-        for name, value in state.items():
-            attributes[name] = _restore_into(attributes[name], value)
 
 
 def snapshot(value: Any) -> Any:

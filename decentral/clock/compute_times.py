@@ -18,6 +18,8 @@ from decentral.network.model import NetworkModel
 from decentral.seeding import Seeds
 
 DELIVERED_FRACTION = 0.99
+_BLOCK_PAIRS = 2**17
+"""The number of pairs of nodes whose bandwidths are in memory at once."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -85,12 +87,20 @@ def fast_rate_bps(model: NetworkModel) -> float:
     ignored, as in the DivShare paper's model. Nodes on the same host share its uplink equally.
     """
     uplink_bps = model.uplink_bps / np.bincount(model.link_owner)[model.link_owner]
-    rates = np.broadcast_to(uplink_bps[:, None], (model.n, model.n))
-    if model.pair_bps is not None:
-        rates = np.minimum(rates, model.pair_bps)
-    seconds_per_bit = 1 / rates
-    seconds_per_bit[model.same_host] = 0.0
-    mean_seconds_per_bit = float(seconds_per_bit.sum(axis=1).min()) / (model.n - 1)
+    uplink_rates = np.broadcast_to(uplink_bps[:, None], (model.n, model.n))
+
+    def sum_fastest(senders: slice) -> float:
+        rates = uplink_rates[senders]
+        if model.pair_bps is not None:
+            rates = np.minimum(rates, model.pair_bps[senders])
+        seconds_per_bit = 1 / rates
+        seconds_per_bit[model.same_host[senders]] = 0.0
+        return float(seconds_per_bit.sum(axis=1).min())
+
+    # A closed formula would round differently and change the compute times of existing experiments.
+    step = max(2, _BLOCK_PAIRS // model.n)
+    fastest = min(sum_fastest(slice(first, first + step)) for first in range(0, model.n, step))
+    mean_seconds_per_bit = fastest / (model.n - 1)
     return 1 / mean_seconds_per_bit if mean_seconds_per_bit > 0 else float("inf")
 
 

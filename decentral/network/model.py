@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Ge, Le, Lt
+from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
-from decentral import NS_PER_S, AnyArray
+from decentral import NS_PER_S, AnyArray, IntArray
 from decentral.errors import ConfigError, format_problem
 from decentral.network import tcp
 from decentral.seeding import Seeds
@@ -31,6 +32,11 @@ Milliseconds = Annotated[float, Ge(0), Le(MAX_DELAY_MS)]
 MIN_MBPS, MAX_MBPS = 0.001, 1e9
 Rate = Annotated[float, Ge(MIN_MBPS), Le(MAX_MBPS)]
 """A bandwidth in Mbit/s."""
+
+
+def without_repeats(array: AnyArray) -> AnyArray:
+    """Undo ``np.broadcast_to``: return a view with length 1 on each axis that only repeats its values."""
+    return array[tuple(slice(None if stride else 1) for stride in array.strides)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,7 +142,9 @@ class LinkSettings:
 class NetworkModel:
     """The bandwidths and latencies of an emulated network of ``n`` nodes.
 
-    Instead of an array, you can pass a single value, which then applies to all nodes or pairs of nodes.
+    Instead of an array, you can pass a single value, which then applies to all nodes or pairs of nodes. Such
+    a value is stored only once, although the attribute has the full shape. To keep memory linear in n, read
+    single entries of the matrices, or compute with ``without_repeats``.
 
     Args:
         n: the number of nodes.
@@ -195,6 +203,10 @@ class NetworkModel:
             advice = "set network.tcp = true, or remove this key"
             raise ConfigError(format_problem("network.sharing_tolerance", tolerance, problem, advice))
 
+    def __getstate__(self) -> dict[str, object]:
+        """Return the fields for pickling. Cached matrices are left out, because pickle would expand them."""
+        return {field.name: getattr(self, field.name) for field in fields(self)}
+
     def _apply_colocation(self, hosts: Sequence[str]) -> None:
         """Validate ``hosts`` (the host name of each node), and make messages within a host instantaneous.
 
@@ -229,12 +241,13 @@ class NetworkModel:
                 f"the expected shape is {shape}; give a single value, or one value per node or pair of nodes"
             )
             raise ConfigError(f"network.{name} has the shape {array.shape}, but {expectation}") from error
-        invalid = ~(values >= minimum)
-        if len(shape) == 2:
+        distinct = without_repeats(values)
+        invalid = ~(distinct >= minimum)
+        if distinct.shape == (self.n, self.n):
             np.fill_diagonal(invalid, False)
         if invalid.any():
             expectation = f"all values must be at least {minimum}; correct that value"
-            raise ConfigError(f"network.{name} contains {values[invalid][0]}, but {expectation}")
+            raise ConfigError(f"network.{name} contains {distinct[invalid][0]}, but {expectation}")
         object.__setattr__(self, name, values)
 
     @cached_property
@@ -246,7 +259,8 @@ class NetworkModel:
         """
         if self.hosts is None:
             return np.arange(self.n)
-        return np.array([self.hosts.index(host) for host in self.hosts])
+        first_nodes: dict[str, int] = {}
+        return np.array([first_nodes.setdefault(host, node) for node, host in enumerate(self.hosts)])
 
     @cached_property
     def same_host(self) -> NDArray[np.bool_]:
@@ -254,25 +268,34 @@ class NetworkModel:
 
         Messages between such nodes use no link.
         """
+        if self.hosts is None:  # The rows of the identity matrix are overlapping views of one vector.
+            return sliding_window_view(np.arange(1 - self.n, self.n) == 0, self.n)[::-1]
         return np.equal.outer(self.link_owner, self.link_owner)
 
     @cached_property
     def round_trip_ns(self) -> NDArray[np.int64]:
-        """The mean round-trip time between nodes i and j, with shape (n, n)."""
+        """The mean round-trip time between nodes i and j, with shape (n, n). Ignore the diagonal."""
         # Jitter is uniform, so each direction adds half of the maximum jitter on average.
-        return self.latency_ns + self.latency_ns.T + self.settings.jitter_ns * ~self.same_host
+        jitter_ns = self.settings.jitter_ns * (1 if self.hosts is None else ~self.same_host)
+        latency_ns = without_repeats(self.latency_ns)
+        return np.broadcast_to(latency_ns + latency_ns.T + jitter_ns, (self.n, self.n))
 
     @cached_property
     def uncontended_bps(self) -> NDArray[np.float64]:
         """The bandwidth of a transfer from node i to node j when no other transfer competes.
 
-        The shape is (n, n). The bandwidth is infinite on the diagonal and within a host.
+        The shape is (n, n). The bandwidth is infinite on the diagonal and within a host. This matrix always
+        takes memory for all pairs, so prefer ``uncontended_bps_to``.
         """
-        shared = self.settings.contention == "both"
-        bps = np.minimum(self.uplink_bps[:, None], self.downlink_bps if shared else np.full(self.n, np.inf))
+        return self.uncontended_bps_to(slice(None))
+
+    def uncontended_bps_to(self, receivers: slice | IntArray) -> NDArray[np.float64]:
+        """Return the columns ``receivers`` of ``uncontended_bps``, without computing the other columns."""
+        downlink_bps = self.downlink_bps if self.settings.contention == "both" else np.full(self.n, np.inf)
+        bps: NDArray[np.float64] = np.minimum(self.uplink_bps[:, None], downlink_bps[receivers])
         if self.transfer_cap_bps is not None:
-            bps = np.minimum(bps, self.transfer_cap_bps)
-        bps[self.same_host] = np.inf
+            bps = np.minimum(bps, self.transfer_cap_bps[:, receivers])
+        bps[self.same_host[:, receivers]] = np.inf
         return bps
 
     @cached_property
@@ -290,9 +313,19 @@ class NetworkModel:
             return self.pair_bps
         loss_factor = math.sqrt(2 * p / 3) + 12 * math.sqrt(3 * p / 8) * (p + 32 * p**3)
         packet_bytes = tcp.FRAME_BYTES if self.settings.tcp else PACKET_BYTES
+        round_trip_ns = without_repeats(self.round_trip_ns)
         with np.errstate(divide="ignore"):
-            tcp_bps = np.maximum(1.0, 8 * packet_bytes * NS_PER_S / (self.round_trip_ns * loss_factor))
-        return tcp_bps if self.pair_bps is None else np.minimum(self.pair_bps, tcp_bps)
+            bps = np.maximum(1.0, 8 * packet_bytes * NS_PER_S / (round_trip_ns * loss_factor))
+        if self.pair_bps is not None:
+            bps = np.minimum(without_repeats(self.pair_bps), bps)
+        return np.broadcast_to(bps, (self.n, self.n))
+
+    def _values_on_links(self, matrix: AnyArray) -> AnyArray:
+        """Return the values that an (n, n) matrix has for nodes on different hosts. Values may repeat."""
+        distinct = without_repeats(matrix)
+        is_full = self.hosts is not None or distinct.shape == matrix.shape
+        values: AnyArray = matrix[~self.same_host] if is_full else distinct.ravel()
+        return values
 
     def range_over_links(self, matrix: AnyArray | None) -> list[float]:
         """Return [minimum, maximum] of an (n, n) matrix that has a value for each pair of nodes.
@@ -300,7 +333,7 @@ class NetworkModel:
         The diagonal, pairs of nodes on the same host, and infinite values are ignored. The result is empty if
         no value remains.
         """
-        values = np.empty(0) if matrix is None else matrix[~self.same_host]
+        values = np.empty(0) if matrix is None else self._values_on_links(matrix)
         values = values[np.isfinite(values)]
         return [float(values.min()), float(values.max())] if values.size else []
 
@@ -311,5 +344,5 @@ class NetworkModel:
         if self.settings.contention == "both":
             limiting.append(self.downlink_bps)
         if self.pair_bps is not None:
-            limiting.append(self.pair_bps[~self.same_host])
+            limiting.append(self._values_on_links(self.pair_bps))
         return all(bool(np.isinf(rates).all()) for rates in limiting)

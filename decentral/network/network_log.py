@@ -9,6 +9,9 @@ from decentral.files.event_log import Recorder, Value, refusal_fields
 from decentral.network.links import Links
 from decentral.network.model import NetworkModel
 
+MAX_NODES_WITH_ZEROS = 4000
+"""With more nodes, the log omits the lists of message counts that are all zero, to stay small."""
+
 
 def describe_network(model: NetworkModel, compute_ns: Sequence[int]) -> dict[str, Value]:
     """Return the network settings and the nodes' compute times, as fields for the header of a log file."""
@@ -73,7 +76,7 @@ def write_network_log(
             time_s=end_ns / NS_PER_S,
             utilisation=busy_ns / end_ns if end_ns else 0.0,
         )
-    for row in links.ledger.log_events(links.messages_in_flight()):
+    for row in links.ledger.log_events(links.messages_in_flight(), omit_zeros=model.n > MAX_NODES_WITH_ZEROS):
         recorder.write("server_links" if row["node"] == server else "links", **row)
     for transfer in links.transfers:
         recorder.write(

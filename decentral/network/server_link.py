@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from decentral import AnyArray
-from decentral.network.model import BPS_PER_MBPS, NS_PER_MS, Milliseconds, NetworkModel, Rate
+from decentral.network.model import BPS_PER_MBPS, NS_PER_MS, Milliseconds, NetworkModel, Rate, without_repeats
 
 SERVER_HOST = "(server)"
 """The name of the server's host, in an emulated network whose nodes share hosts."""
@@ -70,9 +70,11 @@ class Server:
         If the network limits the bandwidth between pairs of nodes, the limit between a node and the server is
         the median of the limits between that node and the nodes on other hosts.
         """
-        remote = ~network.same_host
 
         def extend(matrix: AnyArray, median: Any, default: float) -> AnyArray:
+            if network.n > 1 and (value := without_repeats(matrix)).size == 1:
+                return np.broadcast_to(value, (network.n + 1, network.n + 1))
+            remote = ~network.same_host
             extended = np.pad(matrix, (0, 1), constant_values=default)
             for node in np.flatnonzero(remote.any(axis=1)):
                 extended[node, -1] = median(matrix[node, remote[node]].tolist())
@@ -81,6 +83,7 @@ class Server:
 
         latency_ns = extend(network.latency_ns, median_low, 0)
         if self.latency_ns is not None:
+            latency_ns = latency_ns.copy()
             latency_ns[-1, :] = latency_ns[:, -1] = self.latency_ns
         return replace(
             network,

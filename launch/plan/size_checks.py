@@ -21,12 +21,22 @@ _BYTES_PER_GRAPH_EDGE = 16
 _BYTES_PER_PARAMETER = 16
 _MIN_DRAWN_EDGES = 1024
 """Small dynamic graphs are drawn for many rounds at once."""
+_UNIFORM_NETWORKS = ("ideal", "star", "real")
+"""The networks that store no value for each pair of nodes."""
 
 
 def check_nodes(arm: Arm) -> None:
-    """Raise ConfigError if the n-by-n matrices of the network's links would not fit in memory."""
-    needed_bytes = _BYTES_PER_NODE_PAIR * arm.nodes**2
-    check_memory("nodes", arm.nodes, "the links between all pairs of nodes", needed_bytes, "use fewer nodes")
+    """Raise ConfigError if the arm needs n-by-n matrices of links, and they would not fit in memory."""
+    if arm.network.name not in _UNIFORM_NETWORKS:
+        alternative = 'the network "star"'
+    elif arm.timeline or arm.mobility:
+        alternative = "no timeline and no mobility"
+    elif arm.algorithm.settings.get("server_latency_ms") is not None:
+        alternative = "the default algorithm.server_latency_ms"
+    else:
+        return
+    needed_bytes, advice = _BYTES_PER_NODE_PAIR * arm.nodes**2, f"use fewer nodes, or {alternative}"
+    check_memory("nodes", arm.nodes, "the links between all pairs of nodes", needed_bytes, advice)
 
 
 def check_graphs(arm: Arm, topology: Topology | None, fragmenter: Fragmenter, model: Outline) -> None:

@@ -45,7 +45,8 @@ def _four_gigabytes(monkeypatch: pytest.MonkeyPatch) -> None:
         ([f"sweep.train.lr={[*range(400)]}", f"tune.seeds={[*range(2, 253)]}", "data.validation=0.1"],
          "sweep = .*100,400 jobs"),
         ([f"seeds=[{2**63}]"], rf"seeds\[0\] = {2**63}"),
-        (["nodes=100000"], "nodes = 100000: .*320 GB"),
+        (["nodes=100000", "network=aws10"], 'nodes = 100000: .*320 GB.*"star"'),
+        (["nodes=100000", "timeline=[{from_s=1, nodes=[0], away=true}]"], "320 GB.*no timeline"),
         (["algorithm=mosaic", "fragments.count=1000000000"], "fragments.count = 1000000000"),
         (["algorithm=shatter", 'topology={name="vn_regular", degree=2}', "fragments.count=1000000000"],
          "fragments.count = 1000000000"),
@@ -130,7 +131,7 @@ def test_large_but_realistic_settings_are_accepted(overrides: list[str]) -> None
 
 
 def test_ten_thousand_nodes_fit_in_four_gigabytes() -> None:
-    (arm,) = read_experiment(PATH, ["nodes=10000"], source=SOURCE).arms
+    (arm,) = read_experiment(PATH, ["nodes=10000", "network=aws10"], source=SOURCE).arms
     check_nodes(arm)
     with pytest.raises(ConfigError, match="nodes = 12000"):
         check_nodes(arm.model_copy(update={"nodes": 12_000}))
