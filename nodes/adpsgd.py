@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
@@ -13,7 +14,7 @@ from decentral import IntArray
 from decentral.errors import ConfigError
 from decentral.mixing import pair_average
 from decentral.node.node import Node, split_steps
-from decentral.topology.graphs import Topology, split_bipartite
+from decentral.topology.graphs import Topology, cache_for_same_graph, split_bipartite
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,10 +110,24 @@ class AdPsgd:
         Every node computes the same result.
         """
         if self.topology is not None:
-            return np.array(split_bipartite(self.topology, "adpsgd")[0])
+            return _first_side(self.topology)
         if self.roles == "parity":
-            return np.arange(0, node.n, 2)
-        return np.sort(node.shared_rng("roles").permutation(node.n)[node.n // 2 :])
+            passive = np.arange(0, node.n, 2, dtype=np.int64)
+        else:
+            passive = np.sort(node.shared_rng("roles").permutation(node.n)[node.n // 2 :])
+        return _share(passive.tobytes())
+
+
+@cache_for_same_graph
+def _first_side(topology: Topology) -> IntArray:
+    """Return the side of a bipartite graph that has node 0."""
+    return _share(np.array(split_bipartite(topology, "adpsgd")[0], dtype=np.int64).tobytes())
+
+
+@lru_cache(maxsize=1)
+def _share(ids: bytes) -> IntArray:
+    """Return the node IDs in ``ids`` as a read-only array that all nodes of this process share."""
+    return np.frombuffer(ids, dtype=np.int64)
 
 
 ALGORITHM = AdPsgd

@@ -67,7 +67,7 @@ class AdPsgdPingPong:
         for k in node.rounds():
             node.train(steps=self.local_steps)
             kept.latest = node.message(k, 0, full_model)
-            pinged = node.rng("recipients", k).choice(node.peers, size=self.pings)
+            pinged = node.rng("recipients", k).choice(node.partners(None), size=self.pings)
             node.outqueue.put([(int(j), kept.latest) for j in pinged], queue=self.queue, role=Role.PING)
             node.update(self.mix, node.inqueue.take_latest(), full_model)
 

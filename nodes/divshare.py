@@ -95,13 +95,15 @@ class DivShare:
         Algorithm 3 is the node's send queue.
         """
         maps = (node.resampled_fragments if self.resample else node.fragments)(self.fragmenter)
-        partners = node.partners(self.topology)
         refill = node.outqueue.replace if self.flush else node.outqueue.extend
         for k in node.rounds():
             node.train(steps=self.local_steps)
             fragments = maps.at(k)
             recipients_by_fragment = draw_recipients(
-                node.rng("recipients", k), partners, fragments=len(fragments), count=self.recipients
+                node.rng("recipients", k),
+                node.partners(self.topology),
+                fragments=len(fragments),
+                count=self.recipients,
             ).tolist()
             messages = [node.message(k, f, fragments) for f in range(len(fragments))]
             outgoing = [

@@ -74,11 +74,11 @@ class GossipLearning:
 
     def run(self, node: Node) -> None:
         """Run Gossip Learning on one node, while a timer sends its model in the background."""
-        full_model, partners = node.fragments(), node.partners(self.topology)
+        full_model = node.fragments()
         kept = node.keep(latest=node.message(0, 0, full_model))
 
         def push(tick: int) -> Outgoing:
-            return int(node.rng("peer", tick).choice(partners)), kept.latest
+            return int(node.rng("peer", tick).choice(node.partners(self.topology))), kept.latest
 
         node.every(self.period_s, node.rng("phase").uniform(0, self.period_s), push)
         for k in node.rounds():

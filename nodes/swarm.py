@@ -76,11 +76,10 @@ class SwarmSgd:
     def run(self, node: Node) -> None:
         """Run SwarmSGD on one node: train, start an exchange, and answer requests in the background."""
         node.serve(pair_average)
-        partners = node.partners(self.topology)
         for k in node.rounds():
             node.train(steps=self.steps(node, k))
             if not node.awaits_answer(self.request_timeout_s):
-                node.ask(int(node.rng("partner", k).choice(partners)))
+                node.ask(int(node.rng("partner", k).choice(node.partners(self.topology))))
 
     def steps(self, node: Node, k: int) -> int:
         """Return the number of SGD steps that the node takes in round ``k``."""

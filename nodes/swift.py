@@ -9,7 +9,9 @@ from typing import ClassVar, Literal
 from decentral.messages import NEVER_SENT, Message, QueueRule
 from decentral.mixing import Mixer, ccs_weights, metropolis_hastings, weighted
 from decentral.node import Node
-from decentral.topology.graphs import Topology, check_equal_degrees, fixed_neighbors
+from decentral.topology.graphs import Topology, cache_for_same_graph, check_equal_degrees, fixed_neighbors
+
+_shared_ccs_weights = cache_for_same_graph(ccs_weights)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +79,7 @@ class Swift:
         neighbors = graph[node.id]
         degrees = {j: len(graph[j]) for j in neighbors}
         mh = metropolis_hastings(len(neighbors), degrees)
-        mix = self.mix or weighted(mh if self.weights == "mh" else ccs_weights(graph)[node.id])
+        mix = self.mix or weighted(mh if self.weights == "mh" else _shared_ccs_weights(graph)[node.id])
         initial = node.message(0, 0, full_model)._replace(time_ns=NEVER_SENT)
         receive_buffer: dict[int, Message] = {j: initial._replace(sender=j) for j in neighbors}
         kept = node.keep(receive_buffer=receive_buffer, gradient=None)

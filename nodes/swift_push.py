@@ -59,7 +59,7 @@ class SwiftPush:
         for k in node.rounds():
             node.train(steps=self.local_steps)
             recipients = draw_recipients(
-                node.rng("recipients", k), node.peers, fragments=1, count=self.recipients
+                node.rng("recipients", k), node.partners(None), fragments=1, count=self.recipients
             ).tolist()
             outgoing = [(j, node.message(k, 0, full_model)) for j in recipients[0]]
             node.outqueue.put(node.shuffled(outgoing, k), queue=self.queue)

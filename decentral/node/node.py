@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
-from functools import partial
+from functools import cached_property, partial
 from itertools import pairwise
 from math import ceil
 from operator import attrgetter
@@ -195,7 +195,6 @@ class Node:
         self._read_only = learner.x[: self.d]
         self._read_only.flags.writeable = False
         self.sizes = tuple(sizes)
-        self.peers: IntArray = np.flatnonzero(np.arange(n) != id)
         self.traffic = traffic
         self.outqueue = OutQueue(communicator, traffic, node=id, n=n + has_server, d=self.d)
         self._learner = learner
@@ -276,6 +275,11 @@ class Node:
         self._rounds_finished = False
         self.complete = False
         """True once all rounds are finished and the final model has been evaluated."""
+
+    @cached_property
+    def peers(self) -> IntArray:
+        """All other nodes. The array is built on first use, because large jobs cannot keep one per node."""
+        return self.partners(None)
 
     @property
     def x(self) -> FloatArray:
@@ -411,9 +415,11 @@ class Node:
         """Return the nodes from which an algorithm may choose its communication partners.
 
         These are the node's neighbors in the static graph ``topology``, or all other nodes if ``topology`` is
-        None.
+        None. Each call returns a new array.
         """
-        return self.peers if topology is None else np.array(topology.targets(self.id, 0, 0))
+        if topology is None:
+            return (np.arange(self.n) != self.id).nonzero()[0]
+        return np.array(topology.targets(self.id, 0, 0))
 
     def keep(self, **first: Any) -> SimpleNamespace:
         """Declare the state that the algorithm keeps across rounds, so that checkpoints can save it.

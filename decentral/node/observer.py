@@ -16,7 +16,7 @@ from typing import ClassVar, NamedTuple, Protocol
 
 import numpy as np
 
-from decentral import NS_PER_S, FloatArray
+from decentral import INFINITE_NS, NS_PER_S, FloatArray
 from decentral.files.event_log import Recorder
 from decentral.messages import OBSERVER_KINDS, Kind, Message
 from decentral.node.log import Evaluation
@@ -84,7 +84,7 @@ class Observer(Stateful):
         leakage: Runs the privacy attacks, or None if the job has no such attacks.
     """
 
-    NOT_SAVED: ClassVar[str] = "_evaluation _recorder _grid _d _leakage"
+    NOT_SAVED: ClassVar[str] = "_evaluation _recorder _grid _d _leakage _behind"
 
     def __init__(
         self,
@@ -106,6 +106,7 @@ class Observer(Stateful):
         self._living = set(nodes)  # The nodes that have not failed.
         self._until_ns: dict[int, int] = {}  # For each failed node, the last time at which it counts.
         self._point = 0  # The index of the next grid point.
+        self._behind = list(nodes)  # The nodes that may not have passed the next grid point yet.
         self._scored: list[tuple[int, int]] = []  # The (round, time) of each snapshot in the last evaluation.
         self.complete = False
         """True once the final models of all nodes that are not lost have been evaluated."""
@@ -165,16 +166,17 @@ class Observer(Stateful):
         ``grid`` defines the scheduled times. A time is skipped if no node's model has changed since the
         previous evaluation.
         """
-        last_final_ns = max((m.time_ns for m in self._finals.values()), default=-1)
-        all_finished = self._living <= self._finals.keys()
-        by_node = [(node, self._by_node[node]) for node in sorted(self._living)]
-        while True:
-            at_ns = self._point * grid.step_ns
-            if all_finished and at_ns > last_final_ns:
-                return
-            for node, snapshots in by_node:
-                if node not in self._finals and (not snapshots or snapshots[-1].time_ns <= at_ns):
-                    return
+        end_ns = INFINITE_NS
+        if self._living <= self._finals.keys():
+            end_ns = max((m.time_ns for m in self._finals.values()), default=-1)
+        while (at_ns := self._point * grid.step_ns) <= end_ns:
+            while self._behind:
+                node = self._behind[-1]
+                if node in self._living and node not in self._finals:
+                    snapshots = self._by_node[node]
+                    if not snapshots or snapshots[-1].time_ns <= at_ns:
+                        return
+                self._behind.pop()
             included = self._living.union(
                 node for node, until_ns in self._until_ns.items() if at_ns <= until_ns
             )
@@ -184,6 +186,7 @@ class Observer(Stateful):
                 self._scored = versions
                 self._evaluate_average(current, final=False, at_ns=at_ns, round_=at_ns // grid.nominal_ns)
             self._point += 1
+            self._behind = list(self._living)
 
     def _evaluate_average(
         self,

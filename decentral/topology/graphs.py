@@ -6,10 +6,11 @@ The built-in topologies are in ``topologies/``.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import ClassVar, Protocol, TypeAlias, runtime_checkable
+from functools import cached_property, wraps
+from typing import ClassVar, Concatenate, ParamSpec, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,6 +18,7 @@ from numpy.typing import NDArray
 from decentral import IntArray
 from decentral.errors import ConfigError
 from decentral.seeding import Seeds
+from decentral.topology.smallest_keys import find_smallest_keys
 
 
 @runtime_checkable
@@ -104,6 +106,35 @@ The result has the given shape. The graphs of one fragment do not depend on the 
 
 _BLOCK_VALUES = 2048
 _RECENT_BLOCKS = 2  # nodes of one process are rarely more than a round apart
+_MAX_RECENT_BLOCKS = 32
+_MAX_SEARCHES = 8
+"""The senders of this many nodes are found by searching all edges. After that, the edges are sorted."""
+
+_First = TypeVar("_First")
+_Result = TypeVar("_Result")
+_Rest = ParamSpec("_Rest")
+
+
+def cache_for_same_graph(
+    function: Callable[Concatenate[_First, _Rest], _Result],
+) -> Callable[Concatenate[_First, _Rest], _Result]:
+    """Make ``function`` return its last result again while its first argument is the same object.
+
+    Use this decorator for work on a whole graph that every node asks for, so that the nodes of one process do
+    it only once. The other arguments must not affect the result, and callers must not change the result.
+    """
+    last: list[tuple[_First, _Result]] = []
+
+    @wraps(function)
+    def cached(first: _First, /, *args: _Rest.args, **kwargs: _Rest.kwargs) -> _Result:
+        for graph, result in last:
+            if graph is first:
+                return result
+        result = function(first, *args, **kwargs)
+        last[:] = [(first, result)]
+        return result
+
+    return cached
 
 
 def topology_error(topology: str, expectation: str, **settings: object) -> ConfigError:
@@ -202,12 +233,26 @@ class RoundGraphs:
         rows = self._sources.get(i)
         if rows is None:
             received: list[list[int]] = [[] for _ in self._array]
-            for k, j in np.argwhere(self._array == i)[:, :2].tolist():
+            if len(self._sources) < _MAX_SEARCHES:
+                edges = np.flatnonzero(self._array == i)
+            else:
+                order, starts = self._edges_by_target
+                edges = order[starts[i] : starts[i + 1]]
+            _, n, degree = self._array.shape
+            for edge in edges.tolist():
+                k, j = divmod(edge // degree, n)
                 if j != i:
                     received[k].append(j)
             rows = tuple(map(tuple, received))
             self._sources[i] = rows
         return rows
+
+    @cached_property
+    def _edges_by_target(self) -> tuple[IntArray, IntArray]:
+        """The flat positions of all edges, sorted by target, and the index at which each target starts."""
+        targets = self._array.ravel()
+        order = np.argsort(targets, kind="stable")
+        return order, np.searchsorted(targets[order], np.arange(self._array.shape[1] + 1))
 
 
 def draw_round(draw: GraphSampler, seeds: Seeds, t: int | None, shape: tuple[int, int, int]) -> RoundGraphs:
@@ -225,15 +270,41 @@ def draw_round(draw: GraphSampler, seeds: Seeds, t: int | None, shape: tuple[int
     fragments, n, degree = shape
     rounds = 1 if t is None else max(1, _BLOCK_VALUES // (n * degree))
     block, position = divmod(t or 0, rounds)
-    return _draw_block(draw, seeds, block, (fragments, rounds, n, degree), static=t is None)[position]
+    return _recent_blocks.get(draw, seeds, block, (fragments, rounds, n, degree), t is None)[position]
 
 
-@lru_cache(maxsize=_RECENT_BLOCKS)
-def _draw_block(
-    draw: GraphSampler, seeds: Seeds, block: int, shape: Shape, *, static: bool
-) -> list[RoundGraphs]:
-    drawn = draw(seeds, block, shape, static=static)
-    return [RoundGraphs(drawn[:, r]) for r in range(shape[1])]
+class _RecentBlocks:
+    """A cache of the blocks of graphs that were used last.
+
+    In a large inline job with stragglers, the nodes can be several rounds apart. The cache therefore grows
+    whenever a block of the same graph has to be drawn again. It shrinks again when it holds several graphs.
+    """
+
+    def __init__(self) -> None:
+        self._blocks: OrderedDict[tuple[Hashable, int], list[RoundGraphs]] = OrderedDict()
+        self._evicted: deque[tuple[Hashable, int]] = deque(maxlen=_MAX_RECENT_BLOCKS)
+        self._capacity = _RECENT_BLOCKS
+
+    def get(
+        self, draw: GraphSampler, seeds: Seeds, block: int, shape: Shape, static: bool
+    ) -> list[RoundGraphs]:
+        """Return the graphs of each round of a block. The arguments are those of a ``GraphSampler``."""
+        graph = draw, seeds.run_seed, shape, static
+        key = graph, block
+        if (rounds := self._blocks.pop(key, None)) is None:
+            drawn = draw(seeds, block, shape, static=static)
+            rounds = [RoundGraphs(drawn[:, r]) for r in range(shape[1])]
+            if any(other != graph for other, _ in self._blocks):
+                self._capacity = _RECENT_BLOCKS
+            elif key in self._evicted:
+                self._capacity = min(self._capacity + 1, _MAX_RECENT_BLOCKS)
+            while len(self._blocks) >= self._capacity:
+                self._evicted.append(self._blocks.popitem(last=False)[0])
+        self._blocks[key] = rounds
+        return rounds
+
+
+_recent_blocks = _RecentBlocks()
 
 
 # Random graphs. Every node draws the same graphs from the job's seed, so no coordinator is needed.
@@ -508,10 +579,8 @@ def draw_recipients(rng: np.random.Generator, peers: IntArray, *, fragments: int
     Returns:
         The node IDs, with shape (F, J). The rows are independent.
     """
-    # The indices of the J smallest of independent uniform keys form a uniform subset. They are sorted because
-    # the output order of argpartition depends on the processor.
-    keys = rng.random((fragments, peers.size))
-    return peers[np.sort(np.argpartition(keys, count - 1, axis=1)[:, :count], axis=1)]
+    # The indices of the J smallest of independent uniform keys form a uniform subset.
+    return peers[find_smallest_keys(rng, fragments, peers.size, count)]
 
 
 def check_undirected(topology: Topology, algorithm: str, *, static: bool = False) -> None:
@@ -532,6 +601,7 @@ def check_undirected(topology: Topology, algorithm: str, *, static: bool = False
         )
 
 
+@cache_for_same_graph
 def fixed_neighbors(topology: Topology, algorithm: str) -> NeighborLists:
     """Return the neighbors of each node in a static, undirected and connected topology.
 
