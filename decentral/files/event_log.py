@@ -88,17 +88,22 @@ class FileRecorder:
         path: the log file. It must not exist yet unless ``resumed`` is true, so that two writers never share
             a log.
         resumed: append to the log of a resumed job, which has been truncated to its length at the checkpoint.
+        keep_open: whether the file stays open between events. Otherwise, it is opened for each event, so that
+            a process can write more logs than it can have open files.
 
     Raises:
         PreflightError: the file cannot be created or written, for example on a full disk. The message names
             the path.
     """
 
-    def __init__(self, path: Path, *, resumed: bool = False) -> None:
-        self._path = path
+    def __init__(self, path: Path, *, resumed: bool = False, keep_open: bool = True) -> None:
+        self._path, self._keep_open = path, keep_open
         with _report_write_errors(path):
             path.parent.mkdir(parents=True, exist_ok=True)
             self._file: IO[bytes] = path.open("ab" if resumed else "xb")
+            self._nbytes = self._file.tell()
+            if not keep_open:
+                self._file.close()
 
     def write(self, event: EventName, **fields: Value) -> None:
         """Append one event and flush it."""
@@ -106,18 +111,26 @@ class FileRecorder:
         if event == "header":
             line = {"v": SCHEMA_VERSION, **line}
         try:  # ``_report_write_errors`` is inlined here, because it would cost a tenth of the time.
-            self._file.write(_encode_line(line).encode())
-            self._file.flush()
+            content = _encode_line(line).encode()
+            if self._keep_open:
+                self._file.write(content)
+                self._file.flush()
+            else:
+                with self._path.open("r+b") as file:  # Unlike "ab", this does not replace a deleted log.
+                    file.seek(self._nbytes)
+                    file.write(content)
+            self._nbytes += len(content)
         except OSError as error:
             raise make_write_error(self._path, error) from error
 
     @property
     def nbytes(self) -> int:
         """The current length of the log in bytes."""
-        return self._file.tell()
+        return self._nbytes
 
     def close(self) -> None:
         """Close the file; writing afterwards is an error."""
+        self._keep_open = True  # Later events go to the closed file, which refuses them.
         with _report_write_errors(self._path):
             self._file.close()
 

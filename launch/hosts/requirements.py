@@ -59,6 +59,8 @@ NODE_BYTES = 20 << 20
 CHECKPOINT_MODELS = 6
 """The estimated size of a node's checkpoint in models: its state, and its received and unsent messages."""
 DESCRIPTORS_PER_NODE = 3
+OTHER_OPEN_FILES = 64
+"""The number of files that a process needs apart from the logs and connections of the nodes."""
 
 
 def estimate_memory_bytes(job: JobSpec, nodes: int, node_bytes: int = NODE_BYTES) -> int:
@@ -129,9 +131,9 @@ def _check_memory_and_descriptors(
             f'{nodes} nodes of arm "{job.arm.name}" need about {needed >> 20} MiB of memory, but only '
             f"{free >> 20} MiB are free; use fewer nodes there, or a smaller model"
         )
-    # On the real network, receipts use separate connections.
-    per_node = 1 if inline else DESCRIPTORS_PER_NODE * (1 + job.world.network.real)
-    needed = 64 + job.arm.nodes * per_node
+    # An inline job closes its logs if necessary. On the real network, receipts use separate connections.
+    per_node = 0 if inline else DESCRIPTORS_PER_NODE * (1 + job.world.network.real)
+    needed = OTHER_OPEN_FILES + job.arm.nodes * per_node
     if 0 <= (allowed := host_facts.get("nofile_hard", -1)) < needed:
         yield (
             f"{job.arm.nodes} nodes need {needed} file descriptors per process, but the host allows "

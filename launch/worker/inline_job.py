@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import platform
 import secrets
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,6 +18,7 @@ from decentral.clock.inline_scheduler import InlineClient, Scheduler
 from decentral.clock.timekeeper import Timekeeper
 from decentral.errors import Interrupted, PreflightError
 from decentral.files.event_log import FileRecorder, Recorder
+from decentral.launch.hosts.requirements import OTHER_OPEN_FILES
 from decentral.launch.process.failure import summarize_error
 from decentral.launch.process.signals import Interruption
 from decentral.launch.run_folder.checkpoints import Checkpoint, CheckpointSchedule, prune_checkpoints
@@ -36,6 +38,7 @@ from decentral.launch.worker.workload import (
 from decentral.messages import JOB_ID_BYTES
 from decentral.node.log import Listener
 from decentral.node.observer import Observer
+from decentral.system import max_open_files
 
 
 class InlineCheckpoints:
@@ -69,6 +72,7 @@ class InlineCheckpoints:
         self._committer = CheckpointCommitter(folder, workload, timekeeper, self._resumed)
         self._savers = [WorkerSaver(folder, workload.n, folder.metrics, self._resumed, observer=observer)]
         self._due = False
+        self._ahead = 0  # The nodes with lower numbers have finished more than ``_rounds`` rounds.
 
     def add_node(self, node: int, client: InlineClient) -> ReplayLog:
         """Include ``node`` in future checkpoints, and return a wrapper of ``client`` for the node to use.
@@ -88,7 +92,11 @@ class InlineCheckpoints:
         Once one is due, the result stays True until ``save`` is called.
         """
         # A resumed node does not know its round until it has started to run, so never lower the count.
-        self._rounds = max(self._rounds, min(participant.node.finished for participant in self._participants))
+        participants = self._participants
+        while participants[self._ahead].node.finished > self._rounds:
+            self._ahead += 1
+            if self._ahead == len(participants):
+                self._ahead, self._rounds = 0, min(participant.node.finished for participant in participants)
         self._due = self._due or self._schedule.due(self._rounds, time.monotonic())
         return self._due
 
@@ -193,7 +201,7 @@ class InlineJob:
         if resumed:
             scheduler.advance()
         try:
-            with interruption.on_signal(scheduler.interrupt):
+            with interruption.on_signal(scheduler.interrupt), _rare_full_collections(workload.n):
                 scheduler.run()
             for i, survivor in self._survivors.items():
                 if on_checkpoint is not None and workload.run.save_models and not survivor.is_server:
@@ -229,6 +237,21 @@ class InlineJob:
         )
 
 
+@contextmanager
+def _rare_full_collections(nodes: int) -> Iterator[None]:
+    """Make the garbage collector scan all objects less often inside the block, the more nodes a job has.
+
+    The messages of thousands of nodes live long enough to trigger such scans several times per round. New
+    objects are scanned as often as before, so short-lived reference cycles are still freed quickly.
+    """
+    young, middle, full = gc.get_threshold()
+    gc.set_threshold(young, middle, max(full, nodes // 2))
+    try:
+        yield
+    finally:
+        gc.set_threshold(young, middle, full)
+
+
 def create_inline_job(
     workload: Workload,
     learning: LocalLearning,
@@ -249,8 +272,12 @@ def create_inline_job(
         move_to_device(learning.loaded, find_devices(learning.training, learning.loaded)[0])
         workload = replace(workload, learning=prepare_inline_training(learning))
 
+    # Leave half of the open files to the user's code and the libraries.
+    keep_open = not 0 <= max_open_files() < 2 * (workload.n + OTHER_OPEN_FILES)
+
     def open_log(path: Path) -> FileRecorder:
-        return logs.enter_context(closing(FileRecorder(path, resumed=resumed is not None)))
+        recorder = FileRecorder(path, resumed=resumed is not None, keep_open=keep_open)
+        return logs.enter_context(closing(recorder))
 
     on_checkpoint = on_checkpoint or partial(prune_checkpoints, folder, workload.n)
     return InlineJob(workload, folder, open_log, listener, resumed=resumed, on_checkpoint=on_checkpoint)
