@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import deque
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heappush
 from typing import Any, ClassVar, NamedTuple
 
@@ -20,6 +20,11 @@ from decentral.state import Stateful
 
 MAX_RECORDED_TRANSFERS = 20_000
 """The maximum number of transfers that are recorded for the timeline figure."""
+MAX_TRACED_NODES = 4000
+"""With more nodes, transfers are recorded only for the four fastest and the four slowest uplinks.
+
+Otherwise, the first few transfers of each node would use up ``MAX_RECORDED_TRANSFERS``.
+"""
 
 
 class Arrival(NamedTuple):
@@ -82,7 +87,7 @@ class Links(Stateful):
     """
 
     NOT_SAVED: ClassVar[str] = (
-        "model _settings _traced_ns _slots _pops _latency_ns _uplink _keeps_order _key _draws"
+        "model _settings _traced_ns _traced_senders _slots _pops _latency_ns _uplink _keeps_order _key _draws"
     )
 
     def __init__(self, model: NetworkModel, traced_ns: int = 0) -> None:
@@ -98,6 +103,10 @@ class Links(Stateful):
         self.dropped_bytes = [0] * n
         self.busy_ns = [0] * n
         self._traced_ns = traced_ns
+        self._traced_senders: Container[int] = range(n)
+        if n > MAX_TRACED_NODES:
+            fastest_first = (-model.uplink_bps).argsort(kind="stable").tolist()
+            self._traced_senders = {*fastest_first[:4], *fastest_first[-4:]}
         self._flows = create_flows(model)
         # Heap of (end of setup time, order, flow) for the transfers that have not sent their first bit.
         self._overheads: list[tuple[int, int, Flow]] = []
@@ -448,7 +457,7 @@ class Links(Stateful):
             self._record_transfer(now_ns, flow, "aborted")
 
     def _record_transfer(self, now_ns: int, flow: Flow, outcome: Outcome) -> None:
-        if len(self.transfers) < MAX_RECORDED_TRANSFERS:
+        if len(self.transfers) < MAX_RECORDED_TRANSFERS and flow.sender in self._traced_senders:
             self.transfers.append(Transfer(flow.sender, flow.item, flow.start_ns, now_ns, outcome))
 
     def _supersede(self, sender: int, items: Sequence[MessageInfo]) -> None:
