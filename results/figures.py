@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import pandas as pd
 from matplotlib import colormaps
 from matplotlib.axes import Axes
@@ -26,12 +27,14 @@ from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
 from decentral.results import metrics, privacy, recorded, sweep_figure
 from decentral.results.compare import collect_final_metrics, compare_arms, rank_arms
+from decentral.results.distributions import SAMPLED_NODES, count_in_bins, draw_row_histogram, sample_nodes
 from decentral.results.labels import escape_mathtext, make_label, make_unique_labels
 from decentral.results.metrics import FAST, MIN_SEEDS_FOR_CI, SLOW, UNIFORM, UNLIMITED
 from decentral.results.quantities import MB, confidence_interval, format_metric_value
-from decentral.results.read import JOB, Run, read_class_counts
+from decentral.results.read import JOB, MAX_DETAILED_NODES, Run, read_class_counts
 from decentral.results.style import (
     GRAY,
+    OFFLINE_BINS,
     PALETTE,
     SEEDS_DRAWN,
     ArmStyle,
@@ -93,6 +96,12 @@ def plots(run: Run) -> list[Plot]:
     offline_note = (
         "Gray shading marks times when nodes were offline; darker means more nodes. " if len(run.away) else ""
     )
+    if offline_note and run.has_many_nodes:
+        offline_note += f"Frequent changes are averaged over {OFFLINE_BINS} equal intervals. "
+    histogram_note = (
+        "Each shape is a histogram of all nodes with all seeds, scaled to its fullest bin. The colored ticks "
+        "mark the lowest and the highest value"
+    )
     periods_note = (
         "Yellow shading marks timeline periods that apply to all arms. " if find_shared_periods(run) else ""
     )
@@ -148,8 +157,7 @@ def plots(run: Run) -> list[Plot]:
             "rows",
             "Training samples per node",
             plot_partition,
-            "The partition of the first arm and first "
-            f"seed.{'' if read_class_counts(run) is None else ' Each color is one class.'}",
+            _describe_partition(run),
         ),
         Plot(
             "time_to_target",
@@ -190,8 +198,9 @@ def plots(run: Run) -> list[Plot]:
             "utilisation",
             "Uplink utilization",
             plot_uplink_utilization,
-            "The fraction of the run during which a node's uplink was busy. Each marker is one node with "
-            "one seed, and the black bars are means.",
+            "The fraction of the run during which a node's uplink was busy. "
+            + (histogram_note if run.has_many_nodes else "Each marker is one node with one seed")
+            + ", and the black bars are means.",
         ),
         Plot(
             "staleness_rounds",
@@ -219,7 +228,8 @@ def plots(run: Run) -> list[Plot]:
             "final_distribution",
             f"Final {run.metric.title} of each node",
             plot_final_distribution,
-            "Each dot is one node with one seed. The box shows the quartiles and the median, the whiskers "
+            f"{histogram_note if run.has_many_nodes else 'Each dot is one node with one seed'}. "
+            "The box shows the quartiles and the median, the whiskers "
             "show the 5th and 95th percentiles, and the thick bar shows the mean. "
             f"{_describe_final_evaluation(run)}",
         ),
@@ -246,7 +256,8 @@ def plots(run: Run) -> list[Plot]:
             "The nodes with the fastest and the slowest uplinks, for the first seed of each arm. A node's "
             "upper bars show local training. Its lower bars show its outgoing transfers, with "
             "simultaneous transfers in separate rows. A triangle marks queued messages that the node "
-            "dropped when it refilled its queue.",
+            "dropped when it refilled its queue."
+            + (" The figure of the uplink utilization covers all nodes." if run.has_many_nodes else ""),
         ),
     ]
     if len(run.arms) <= MAX_PLOTTED_ARMS or find_sweep_run(run) is not run:
@@ -444,14 +455,53 @@ def plot_consensus(run: Run) -> Figure | None:
     return figure
 
 
+def _read_partition(run: Run) -> npt.NDArray[np.int64] | None:
+    """Return the training samples per node and class, with one column if the classes are unknown."""
+    if (counts := read_class_counts(run)) is not None:
+        return counts
+    return next((np.array(job.rows)[:, None] for job in run.jobs if len(job.rows) == job.nodes > 1), None)
+
+
+def _describe_partition(run: Run) -> str:
+    """Return the caption of the figure that ``plot_partition`` draws."""
+    caption, counts = "The partition of the first arm and first seed.", _read_partition(run)
+    if counts is None or len(counts) <= MAX_DETAILED_NODES:
+        return caption if read_class_counts(run) is None else f"{caption} Each color is one class."
+    sizes = counts.sum(axis=1)
+    each = f"{sizes.min():,}" if sizes.min() == sizes.max() else f"{sizes.min():,} to {sizes.max():,}"
+    caption += f" The histogram counts all {len(sizes):,} nodes, which have {each} samples each."
+    if counts.shape[1] > 1:
+        caption += f" The right panel shows {SAMPLED_NODES} randomly chosen nodes. Each color is one class."
+    return caption
+
+
 def plot_partition(run: Run) -> Figure | None:
-    """Plot the number of training samples of each node, split by class if the classes are known."""
-    shard_sizes = next((job.rows for job in run.jobs if len(job.rows) == job.nodes > 1), None)
-    counts = read_class_counts(run)
-    if counts is None and shard_sizes is None:
+    """Plot the number of training samples of each node, split by class if the classes are known.
+
+    With many nodes, the figure shows a histogram of these numbers, and the classes of a sample of the nodes.
+    """
+    if (counts := _read_partition(run)) is None:
         return None
-    counts = np.array(shard_sizes)[:, None] if counts is None else counts
-    figure, (axes,) = new_figure()
+    if len(counts) <= MAX_DETAILED_NODES:
+        figure, (axes,) = new_figure()
+        _draw_classes(figure, axes, counts)
+        return figure
+    figure, (histogram, *others) = new_figure(1 + (counts.shape[1] > 1))
+    edges, nodes = count_in_bins(counts.sum(axis=1, dtype=np.float64))
+    if edges[0] == edges[-1]:
+        edges += (-0.5, 0.5)
+    histogram.stairs(nodes, edges, fill=True, color=GRAY)
+    histogram.set(xlabel="training samples", ylabel="nodes", xlim=(edges[0] - 1, edges[-1] + 1))
+    histogram.xaxis.set_major_locator(MaxNLocator(5, integer=True))
+    for axes in others:
+        _draw_classes(figure, axes, counts[sample_nodes(len(counts))])
+        axes.set(xlabel=f"{SAMPLED_NODES} of {len(counts):,} nodes", xticks=[])
+        axes.yaxis.set_major_locator(MaxNLocator(integer=True))
+    return figure
+
+
+def _draw_classes(figure: Figure, axes: Axes, counts: npt.NDArray[np.int64]) -> None:
+    """Draw a bar for each node that stacks its samples by class. ``counts`` has shape (nodes, classes)."""
     nodes, classes = counts.shape
     bar_edges = np.arange(nodes + 1) - 0.5
     tops = np.pad(np.cumsum(counts, axis=1), ((0, 1), (1, 0)), mode="edge")
@@ -466,7 +516,6 @@ def plot_partition(run: Run) -> Figure | None:
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     if 1 < classes <= 10:
         add_patch_legend(figure, axes.get_legend_handles_labels()[0])
-    return figure
 
 
 def plot_staleness(run: Run) -> Figure | None:
@@ -609,7 +658,10 @@ def plot_loss(run: Run) -> Figure | None:
 
 
 def plot_final_distribution(run: Run) -> Figure | None:
-    """Plot the final metric of every node and seed as dots with a box plot, one row per arm."""
+    """Plot the final metric of every node and seed as dots with a box plot, one row per arm.
+
+    With many nodes, a histogram replaces the dots.
+    """
     scores = collect_final_metrics(run).dropna(subset=["score"])
     rows = [
         (style, part["score"].to_numpy(dtype=np.float64) * metric_scale(run))
@@ -617,24 +669,27 @@ def plot_final_distribution(run: Run) -> Figure | None:
     ]
     if not rows:
         return None
-    figure, (axes,) = new_figure(height=1.1 + 0.42 * len(rows))
+    figure, (axes,) = new_figure(height=1.1 + (0.6 if run.has_many_nodes else 0.42) * len(rows))
     for index, (style, values) in enumerate(rows):
         height = len(rows) - 1 - index
-        axes.plot(
-            values,
-            height + compute_jitter(len(values), 0.46),
-            ".",
-            color=style.color,
-            markersize=3.5,
-            alpha=0.55,
-            markeredgewidth=0,
-            clip_on=False,
-        )
+        if run.has_many_nodes:
+            draw_row_histogram(axes, values, height, 0.86, style.color)
+        else:
+            axes.plot(
+                values,
+                height + compute_jitter(len(values), 0.46),
+                ".",
+                color=style.color,
+                markersize=3.5,
+                alpha=0.55,
+                markeredgewidth=0,
+                clip_on=False,
+            )
         axes.boxplot(
             [values],
             positions=[height],
             orientation="horizontal",
-            widths=0.56,
+            widths=0.3 if run.has_many_nodes else 0.56,
             whis=(5, 95),
             showfliers=False,
             showmeans=True,
@@ -784,37 +839,46 @@ def plot_message_outcomes(run: Run) -> Figure | None:
 
 
 def plot_uplink_utilization(run: Run) -> Figure | None:
-    """Plot the utilization of every uplink, one row per arm, with fast and slow uplinks separated."""
+    """Plot the utilization of every uplink, one row per arm, with fast and slow uplinks separated.
+
+    With many nodes, histograms replace the markers.
+    """
     table = metrics.classify_uplinks(run).dropna(subset=["utilisation"])
     if table["rate_bps"].isna().all():
         return None
     rows = list(iterate_arms(run, table))
     classes = [name for name in _MARKERS if (table["rate_class"] == name).any()]
-    figure, (axes,) = new_figure(height=1.05 + 0.45 * len(rows))
+    figure, (axes,) = new_figure(height=1.05 + (0.7 if run.has_many_nodes else 0.45) * len(rows))
     for position, (_, style, part) in enumerate(reversed(rows)):
         for name in classes:
             busy = 100.0 * part.loc[part["rate_class"] == name, "utilisation"].to_numpy(dtype=np.float64)
             if not len(busy):
                 continue
             middle = position + _SHIFTS[name]
-            face = "white" if name == SLOW else style.color
-            axes.plot(
-                busy,
-                middle + compute_jitter(len(busy), 0.22),
-                _MARKERS[name],
-                color=style.color,
-                markerfacecolor=face,
-                markersize=3.6,
-                markeredgewidth=0.8,
-                alpha=0.7,
-                clip_on=False,
-            )
+            if run.has_many_nodes:
+                height = 0.7 if name == UNIFORM else 0.32
+                draw_row_histogram(axes, busy, middle, height, style.color, filled=name != SLOW)
+            else:
+                axes.plot(
+                    busy,
+                    middle + compute_jitter(len(busy), 0.22),
+                    _MARKERS[name],
+                    color=style.color,
+                    markerfacecolor="white" if name == SLOW else style.color,
+                    markersize=3.6,
+                    markeredgewidth=0.8,
+                    alpha=0.7,
+                    clip_on=False,
+                )
             axes.plot(
                 [busy.mean()] * 2, [middle - 0.17, middle + 0.17], color="#111111", linewidth=2.0, zorder=4
             )
     label_arm_rows(axes, [style for _, style, _ in rows], "utilization of a node's uplink (% of the run)")
     axes.set_xlim(0.0, 100.0)
-    if classes != [UNIFORM]:
+    if classes != [UNIFORM] and run.has_many_nodes:
+        faces = {f"{name} uplinks": "white" if name == SLOW else (GRAY, 0.35) for name in classes}
+        add_patch_legend(figure, [Patch(fc=face, ec=GRAY, label=label) for label, face in faces.items()])
+    elif classes != [UNIFORM]:
         handles = [
             Line2D(
                 [],

@@ -30,13 +30,22 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import pairwise
 from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from decentral.results.read import COUNTERS, JOB, LINK_COUNTERS, NODE, Run, forward_fill
+from decentral.results.read import (
+    COUNTERS,
+    JOB,
+    LINK_COUNTERS,
+    NODE,
+    Run,
+    forward_fill,
+    forward_fill_in_parts,
+)
 from decentral.target import meets_target
 
 CONFIDENCE_LEVEL = 0.95
@@ -361,14 +370,20 @@ def aggregate_on_grid(run: Run, grid: Grid) -> pd.DataFrame:
     needed = [*NODE, "score", "trained_score", "undefined", "left_out", "test_loss"]
     needed += ["time_s", "total_bytes", "made_bytes"]
     rows = select_curve_rows(run.evaluations)[needed]
-    ends = rows.groupby(JOB, observed=True)["time_s"].transform("max")
-    last = np.append(grid, np.inf)[np.minimum(np.searchsorted(grid, ends), max(0, len(grid) - 1))]
-    filled = forward_fill(rows.assign(last=last), NODE, grid)
-    filled = filled[filled["point"] <= filled["last"]]
-    keys = [*JOB, "point"]
-    fresh = filled.groupby(keys, observed=True)["fresh"].any().reset_index()
-    table = aggregate_nodes(run, filled, keys).merge(fresh, on=keys, how="left")
+    ends: Any = rows.groupby(JOB, observed=True)["time_s"].max()
+    points = {job: grid[: np.searchsorted(grid, end_s) + 1] for job, end_s in ends.items()}
+    keys, parts = [*JOB, "point"], []
+    for filled in forward_fill_in_parts(rows, NODE, points):
+        fresh = filled.groupby(keys, observed=True)["fresh"].any().reset_index()
+        parts.append(aggregate_nodes(run, filled, keys).merge(fresh, on=keys, how="left"))
+    table = concat_parts(parts, keys)
     return table.drop(columns="time_s").rename(columns={"point": "time_s"})
+
+
+def concat_parts(parts: Sequence[pd.DataFrame], keys: list[str]) -> pd.DataFrame:
+    """Join the tables that were computed from the parts of ``forward_fill_in_parts``, sorted by ``keys``."""
+    filled = [part for part in parts if len(part)] or parts[:1]
+    return pd.concat(filled).sort_values(keys, kind="stable", ignore_index=True)
 
 
 @lru_cache(maxsize=1)
@@ -453,18 +468,10 @@ def sum_link_counters(run: Run) -> pd.DataFrame:
         * ``within`` and ``within_bytes``: the deliveries between nodes on the same host. They are NaN if the
           log does not say which host each node ran on.
     """
-    links, uplinks = (
-        frame.groupby(JOB, observed=True, sort=True)
-        for frame in (run.network.links.join(_count_within_hosts(run)), run.network.uplinks)
-    )
+    uplinks = run.network.uplinks.groupby(JOB, observed=True, sort=True)
     counters = select_last_counters(run).merge(run.network.uplinks[NODE], on=NODE)
     messages = counters.groupby(JOB, observed=True, sort=True)["sent"].sum(min_count=1)
-    table = (
-        links[[*LINK_COUNTERS, *WITHIN_HOST_COUNTERS]]
-        .sum(min_count=1)
-        .join(uplinks.size().rename("nodes"))
-        .join(messages)
-    )
+    table = _sum_links_by_job(run).join(uplinks.size().rename("nodes")).join(messages)
     return table.join(uplinks["sent_bytes"].sum(min_count=1)).reset_index()
 
 
@@ -480,19 +487,26 @@ def average_link_counters(run: Run) -> pd.DataFrame:
     )
 
 
-def _count_within_hosts(run: Run) -> pd.DataFrame:
-    """Return, for each link, the messages and bytes that were delivered without leaving a host."""
+def _sum_links_by_job(run: Run) -> pd.DataFrame:
+    """Return the sums of the ``LINK_COUNTERS`` and the ``WITHIN_HOST_COUNTERS``, indexed by job.
+
+    The links are sorted by job. Summing slices of their columns avoids a copy of millions of rows.
+    """
     links = run.network.links
-    same_host = pd.Series(np.nan, links.index)
-    for job, rows in links.groupby(JOB, observed=True, sort=False):
-        if hosts := run.network.headers[job].get("hosts"):  # type: ignore[index]
-            host_by_node = np.array(hosts)
-            same_host[rows.index] = (host_by_node[rows["node"]] == host_by_node[rows["to"]]).astype(
-                np.float64
-            )
-    return pd.DataFrame(
-        {name: links[name.replace("within", "delivered")] * same_host for name in WITHIN_HOST_COUNTERS}
-    )
+    arms, seeds = links["arm"].cat.codes.to_numpy(), links["seed"].to_numpy()
+    is_first = np.ones(len(links), np.bool_)
+    is_first[1:] = (arms[1:] != arms[:-1]) | (seeds[1:] != seeds[:-1])
+    starts = np.flatnonzero(is_first)
+    jobs = pd.MultiIndex.from_frame(pd.DataFrame({name: links[name].iloc[starts] for name in JOB}))
+    sums = {name: np.add.reduceat(links[name].to_numpy(), starts) for name in LINK_COUNTERS}
+    sums |= {name: np.full(len(jobs), np.nan) for name in WITHIN_HOST_COUNTERS}
+    for index, (job, (start, stop)) in enumerate(zip(jobs, pairwise([*starts, len(links)]), strict=True)):
+        if hosts := run.network.headers[job].get("hosts"):
+            host_by_node, rows = np.array(hosts), links.iloc[start:stop]
+            same_host = host_by_node[rows["node"]] == host_by_node[rows["to"]]
+            for name in WITHIN_HOST_COUNTERS:
+                sums[name][index] = rows[name.replace("within", "delivered")].to_numpy()[same_host].sum()
+    return pd.DataFrame(sums, jobs)
 
 
 def classify_uplinks(run: Run) -> pd.DataFrame:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 from matplotlib.figure import Figure
 
@@ -30,7 +32,8 @@ def build_privacy_table(run: Run) -> Table | None:
             columns[formats[name].title] = formats[name].format_column(rows)
     if leakage["linked"].notna().any():
         nodes = {job.arm: job.nodes for job in run.jobs}
-        columns["linkability at chance level (%)"] = PERCENT.format_each(1 / (nodes[arm] - 1) for arm in arms)
+        chance = replace(PERCENT, digits=1)  # With thousands of nodes, one decimal would show 0.0.
+        columns["linkability at chance level (%)"] = chance.format_each(1 / (nodes[arm] - 1) for arm in arms)
     if guarantee_by_arm:
         columns["differential privacy"] = [guarantee_by_arm.get(arm, "none") for arm in arms]
     return table_from_columns(columns)

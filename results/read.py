@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import pairwise, zip_longest
 from pathlib import Path
 from types import MappingProxyType
@@ -33,6 +34,7 @@ from decentral.files.event_log import SCHEMA_VERSION, read_json
 from decentral.files.integrity import find_damage
 from decentral.files.names import list_files
 from decentral.files.recorded_fields import ROUND_FIELDS
+from decentral.results.link_table import LinkTable
 
 Event: TypeAlias = dict[str, Any]
 Points: TypeAlias = npt.NDArray[np.float64]
@@ -88,6 +90,11 @@ RECORDED_PREFIX = "recorded."
 """The prefix that tells a field of ``node.record`` apart from a metric or a column with the same name."""
 SERVER_PREFIX = "server."
 """The prefix of the fields that a job's server has recorded."""
+MAX_DETAILED_NODES = 500
+"""The most nodes per job for which the report shows each node. Larger runs get distributions instead."""
+_BLOCK_BYTES, _BLOCK_ROWS, _PART_ROWS = 1 << 20, 100_000, 500_000
+"""Limits on temporary memory: the text that is parsed at once, the table rows that are kept as Python
+objects, and the rows in one part of ``forward_fill_in_parts``."""
 
 
 @dataclass(frozen=True)
@@ -117,29 +124,24 @@ class Log:
         return [event for event in self.events if event["event"] == kind]
 
 
-def read_log(path: Path) -> Log:
+def read_log(path: Path, consume: Callable[[list[Event]], None] | None = None) -> Log:
     """Read a JSON Lines log, keeping all intact lines and reporting any damage in ``problems``.
 
     If the writer was killed in the middle of the last line, only that line is lost. If the schema version is
     unknown, the known fields are read and a problem is reported.
+
+    Args:
+        path: the log file.
+        consume: a function that receives the events after the header, block by block. The result then has no
+            events, so a large log is never in memory as a whole.
     """
-    *lines, tail = path.read_bytes().split(b"\n")
-    # Parsing the whole file in one call is three times as fast as parsing each line separately.
-    events = _parse_json(b"[" + b",".join(lines) + b"]")
-    if not isinstance(events, list) or len(events) != len(lines):
-        events = [_parse_json(line) for line in lines]
-    problems = []
-    if damaged := [number for number, event in enumerate(events, start=1) if not isinstance(event, dict)]:
-        problems.append(f"{len(damaged)} damaged line(s) were skipped; the first is line {damaged[0]}")
-    if tail:
-        events.append(_parse_json(tail))
-        if not isinstance(events[-1], dict):
-            problems.append(
-                f"its last line is cut off after {len(tail)} bytes because the process was stopped; all "
-                "earlier lines were read"
-            )
-    events = [event for event in events if isinstance(event, dict)]
-    header = events.pop(0) if events and events[0].get("event") == "header" else {}
+    header: Event | None = None
+    events: list[Event] = []
+    problems: list[str] = []
+    for block in _parse_blocks(path, problems):
+        if header is None and block:
+            header = block.pop(0) if block[0].get("event") == "header" else {}
+        (consume or events.extend)(block)
     if not header:
         problems.append(
             "the file has no header; either the process was stopped before it wrote one, or the file is "
@@ -151,7 +153,34 @@ def read_log(path: Path) -> Log:
             "only the known fields were read; for reliable results, use the version of decentral that "
             "wrote the file"
         )
-    return Log(header, events, tuple(problems))
+    return Log(header or {}, events, tuple(problems))
+
+
+def _parse_blocks(path: Path, problems: list[str]) -> Iterator[list[Event]]:
+    """Yield the intact lines of a log as blocks of events, and add a sentence on any damage to ``problems``."""
+    damaged: list[int] = []
+    first_line, tail = 1, b""
+    with path.open("rb") as file:
+        while text := file.read(_BLOCK_BYTES):
+            *lines, tail = (tail + text).split(b"\n")
+            # Parsing many lines in one call is three times as fast as parsing each line separately.
+            events = _parse_json(b"[" + b",".join(lines) + b"]")
+            if not isinstance(events, list) or len(events) != len(lines):
+                events = [_parse_json(line) for line in lines]
+            damaged += [line for line, event in enumerate(events, first_line) if not isinstance(event, dict)]
+            first_line += len(lines)
+            yield [event for event in events if isinstance(event, dict)]
+    if damaged:
+        problems.append(f"{len(damaged)} damaged line(s) were skipped; the first is line {damaged[0]}")
+    if not tail:
+        return
+    if isinstance(last := _parse_json(tail), dict):
+        yield [last]
+    else:
+        problems.append(
+            f"its last line is cut off after {len(tail)} bytes because the process was stopped; all "
+            "earlier lines were read"
+        )
 
 
 def _parse_json(line: bytes) -> object:
@@ -180,7 +209,7 @@ class Job:
         losses: a description of each lost node, from the manifest.
         adversaries: the Byzantine nodes, which are excluded from the metrics.
         parameters: the number of model parameters, or 0 if no log records it.
-        rows: the number of training samples of each node that has a log.
+        rows: the number of training samples of each node that has a log, in the order of the nodes.
         stopped_s: if ``run.stop_at_target`` ended the job, the time of the evaluation that met the target.
             The job's evaluations end there, and it has no final evaluation.
     """
@@ -494,25 +523,49 @@ def forward_fill(
     Args:
         rows: rows with a ``time_s`` column. They may belong to several jobs.
         by: the columns that define the groups, starting with arm and seed.
-        points: the times in seconds, as one array for all jobs or as an array per (arm, seed).
+        points: ascending times in seconds, as one array for all jobs or as an array per (arm, seed).
 
     Returns:
         The selected rows with two more columns: the time ``point``, and ``fresh``, which is true if the row
             differs from the row that was selected at the previous time.
     """
+    return next(forward_fill_in_parts(rows, by, points, max_rows=None))
+
+
+def forward_fill_in_parts(
+    rows: pd.DataFrame,
+    by: list[str],
+    points: Points | Mapping[tuple[str, int], Points],
+    max_rows: int | None = _PART_ROWS,
+) -> Iterator[pd.DataFrame]:
+    """Yield the result of ``forward_fill`` in one or more parts of about ``max_rows`` rows.
+
+    The whole result has a row for each group and time, which may be too many to hold in memory. All rows with
+    the same job and time are in the same part, so statistics over nodes can be computed part by part.
+    """
     rows = rows.sort_values([*by, "time_s"], kind="stable")
-    groups = rows.groupby(by, observed=True, sort=True).ngroup().to_numpy()
-    bounds = np.flatnonzero(np.diff(groups, prepend=-1, append=-1))
     row_times = rows["time_s"].to_numpy(dtype=np.float64)
-    parts = [(np.empty(0, np.int64), np.empty(0), np.empty(0, np.bool_))]
-    arms, seeds = rows["arm"].to_numpy(), rows["seed"].to_numpy()
-    for begin, end in pairwise(bounds):
-        query_times = points if isinstance(points, np.ndarray) else points[arms[begin], seeds[begin]]
-        last = np.searchsorted(row_times[begin:end], query_times, side="right") - 1
-        has_row = last >= 0
-        parts.append((begin + last[has_row], query_times[has_row], np.diff(last, prepend=-1)[has_row] > 0))
-    positions, point, fresh = map(np.concatenate, zip(*parts, strict=True))
-    return rows.iloc[positions].assign(point=point, fresh=fresh)
+    # Put the times of all jobs into one array. A row is selected at the positions from begin up to stop.
+    all_points, offset = [np.empty(0)], 0
+    begin, stop = np.empty((2, len(rows)), np.int64)
+    jobs: Any = rows.groupby(JOB, observed=True).indices
+    for job, positions in jobs.items():
+        all_points.append(points if isinstance(points, np.ndarray) else points[job])
+        begin[positions] = offset + np.searchsorted(all_points[-1], row_times[positions])
+        stop[positions] = offset = offset + len(all_points[-1])
+    has_next = np.flatnonzero(np.diff(rows.groupby(by, observed=True).ngroup().to_numpy()) == 0)
+    stop[has_next] = begin[has_next + 1]
+    times, cuts = np.concatenate(all_points), []
+    if max_rows is not None:
+        changes = np.bincount(begin, minlength=offset + 1) - np.bincount(stop, minlength=offset + 1)
+        rows_until_point = changes[:-1].cumsum().cumsum()
+        cuts = (np.flatnonzero(np.diff(rows_until_point // max_rows)) + 1).tolist()
+    for low, high in pairwise([0, *cuts, offset]):
+        first = begin.clip(low, high)
+        counts = stop.clip(low, high) - first
+        selected = np.repeat(np.arange(len(rows)), counts)
+        point = np.arange(len(selected)) + (first + counts - counts.cumsum())[selected]
+        yield rows.iloc[selected].assign(point=times[point], fresh=point == begin[selected])
 
 
 def _fill_evaluation_times(times: pd.Series) -> npt.NDArray[np.float64]:
@@ -657,6 +710,11 @@ class Run:
     def complete(self) -> bool:
         """Whether the manifest says that the run is done and every job is complete."""
         return self.state == "done" and bool(self.jobs) and all(job.complete for job in self.jobs)
+
+    @property
+    def has_many_nodes(self) -> bool:
+        """Whether any job has more than ``MAX_DETAILED_NODES`` nodes."""
+        return any(job.nodes > MAX_DETAILED_NODES for job in self.jobs)
 
     @property
     def arms(self) -> tuple[str, ...]:
@@ -824,7 +882,8 @@ class _Reader:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._metrics: dict[Metric, None] = {}
-        self._tables = {kind: _EventTable(kind) for kind in FIELDS}
+        self._tables = {kind: _EventTable(kind) for kind in FIELDS if kind != "links"}
+        self._links = LinkTable(LINK_COUNTERS)
         self.problems: list[Problem] = []
         self.networks: dict[tuple[str, int], Event] = {}
         self.server_rounds = _EventTable("round")
@@ -836,7 +895,9 @@ class _Reader:
         if job.folder is None:
             return job
         job_folder = self._folder / job.folder
-        logs = {int(path.stem): self._read(path) for path in list_files(job_folder / "nodes", "*.jsonl")}
+        # Sort by number, because the name 1000.jsonl comes before 101.jsonl.
+        paths = sorted((int(path.stem), path) for path in list_files(job_folder / "nodes", "*.jsonl"))
+        logs = {node: self._read(path) for node, path in paths}
         nodes = nodes or len(logs)
         ends = {node: end for node, log in logs.items() for end in log.events_of("end")}
         # A node whose process died after it finished its work does not count as lost.
@@ -855,24 +916,21 @@ class _Reader:
                 rounds = {node: _with_central_training(events, log) for node, events in rounds.items()}
         self._add(job, "round", [event for node in rounds for event in rounds[node]])
         self._add(job, "end", list(ends.values()))
-        for node, log in logs.items():
-            times = log.header.get("away_s", [])
-            spans = zip_longest(times[::2], times[1::2])
-            self._add(
-                job,
-                "away",
-                [{"node": node, "from_s": left_s, "until_s": rejoined_s} for left_s, rejoined_s in spans],
-            )
+        away = [
+            {"node": node, "from_s": left_s, "until_s": rejoined_s}
+            for node, log in logs.items()
+            if (times := log.header.get("away_s"))
+            for left_s, rejoined_s in zip_longest(times[::2], times[1::2])
+        ]
+        self._add(job, "away", away)
         # Lost nodes are excluded from all evaluations, including those before the loss.
         surviving_logs = [log for node, log in logs.items() if node not in lost]
         self._add_evaluations(job, "evaluation", surviving_logs)
         for log in map(self._read, job_folder.glob("metrics.jsonl")):
             self._add_evaluations(job, "average", [log])
             self._add(job, "leakage", log.events_of("leakage"))
-        for log in map(self._read, job_folder.glob("network.jsonl")):
-            self.networks[job.arm, job.seed] = log.header
-            for kind in ("uplink", "links", "transfer", "server_uplink"):
-                self._add(job, kind, log.events_of(kind))
+        for path in job_folder.glob("network.jsonl"):
+            self.networks[job.arm, job.seed] = self._read(path, partial(self._add_network, job)).header
         if missing := sorted(set(range(nodes)) - logs.keys() - lost):
             self.problems.append(
                 Problem(job.folder, f"there is no log for {describe_node_count(missing, nodes)}")
@@ -948,15 +1006,22 @@ class _Reader:
 
     def build_table(self, kind: str, arms: pd.CategoricalDtype) -> pd.DataFrame:
         """Return all events of one kind as a data frame, sorted by arm, seed, node and round."""
+        if kind == "links":
+            return self._links.to_frame(arms)
         table = self._tables[kind].to_frame().astype({"arm": arms})
         keys = [name for name in (*NODE, "round") if name in table]
         return table.sort_values(keys, kind="stable", ignore_index=True)
 
-    def _read(self, path: Path) -> Log:
-        log = read_log(path)
-        where = path.relative_to(self._folder).as_posix()
-        self.problems += [Problem(where, message) for message in log.problems]
+    def _read(self, path: Path, consume: Callable[[list[Event]], None] | None = None) -> Log:
+        log = read_log(path, consume)
+        self.problems += [Problem(path.relative_to(self._folder).as_posix(), text) for text in log.problems]
         return log
+
+    def _add_network(self, job: Job, events: Sequence[Event]) -> None:
+        """Add a block of ``events`` from the network log of ``job``."""
+        for kind in ("uplink", "transfer", "server_uplink"):
+            self._add(job, kind, [event for event in events if event["event"] == kind])
+        self._links.add(job.arm, job.seed, (event for event in events if event["event"] == "links"))
 
     def _add(self, job: Job, kind: str, events: Sequence[Event], **log_names: str) -> None:
         self._tables[kind].add(job, events, **log_names)
@@ -974,13 +1039,15 @@ class _EventTable:
     """A buffer that collects the log events of one kind, such as evaluations, from all jobs into one table.
 
     The columns are the arm, the seed, the fields that ``FIELDS`` lists for this kind, and any other metrics.
-    The data frame is built only once, because building one per job would take longer than reading the logs.
+    The values are converted to arrays only in large blocks, because building a data frame per job would take
+    longer than reading the logs of a small job.
     """
 
     def __init__(self, kind: str) -> None:
         self._kind = kind
         self._columns: dict[str, list[Any]] = {name: [] for name in ("arm", "seed", *FIELDS[kind])}
         self._recorded: list[Event | None] = []
+        self._blocks: list[pd.DataFrame] = []
 
     def add(self, job: Job, events: Sequence[Event], **log_names: str) -> None:
         """Append one row to the table for each of the log ``events`` of ``job``.
@@ -988,6 +1055,9 @@ class _EventTable:
         A column is filled from the log field of the same name. A keyword argument ``column="field"`` selects
         a different field.
         """
+        if events and len(self._columns["arm"]) >= _BLOCK_ROWS:
+            self._blocks.append(self._convert_columns())
+            self._columns = {name: [] for name in self._columns}
         row_count = len(self._columns["arm"])
         metric_fields = [key for key in (events[0] if events else ()) if key.startswith("test_")]
         if self._kind == "round":  # A round has no metrics, but a recorded field may have such a name.
@@ -1005,12 +1075,12 @@ class _EventTable:
 
     def to_frame(self) -> pd.DataFrame:
         """Return the events as a data frame, in the order in which they were added."""
-        table = pd.DataFrame(self._columns)
+        table = pd.concat([*self._blocks, self._convert_columns()], ignore_index=True)
         if self._kind == "round":
             table[_RECORDED] = pd.Series(self._recorded, dtype=object)
-        is_links = self._kind == "links"
-        if is_links:  # Each counter of an event is a list with one value per link of the sender.
-            # A node that sent nothing has empty lists.
-            table = table.explode(list(FIELDS["links"])[1:], ignore_index=True).dropna()
-        types = {name: np.int64 if is_links else _DTYPES.get(name, np.float64) for name in self._columns}
-        return table.astype({**types, "arm": object, "seed": np.int64}).reset_index(drop=True)
+        return table
+
+    def _convert_columns(self) -> pd.DataFrame:
+        """Return the rows that are not yet part of a block, as a data frame."""
+        types = {name: _DTYPES.get(name, np.float64) for name in self._columns}
+        return pd.DataFrame(self._columns).astype({**types, "arm": object})

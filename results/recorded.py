@@ -12,7 +12,8 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from decentral.results.read import JOB, NODE, Run, forward_fill
+from decentral.results.metrics import concat_parts
+from decentral.results.read import JOB, NODE, Run, forward_fill_in_parts
 
 _MAX_TIMES = 400
 """The most times at which the curve of an arm is sampled."""
@@ -70,9 +71,12 @@ def average_by_time(run: Run, name: str) -> pd.DataFrame:
             first, last = np.searchsorted(times, [start_s, end_s])
             points[str(arm), int(str(seed))] = times[first : last + 1]
     keys = [*JOB, "point"]
-    table = _average_values(forward_fill(rows, NODE, points), keys)
+    parts = forward_fill_in_parts(rows[[*NODE, "time_s", "value"]], NODE, points)
+    table = concat_parts([_average_values(part, keys) for part in parts], keys)
     traffic = _select_counted_rounds(run, run.rounds).merge(rows[JOB].drop_duplicates(), on=JOB)
-    sent = forward_fill(traffic, NODE, points).groupby(keys, observed=True)["total_bytes"].sum()
+    parts = forward_fill_in_parts(traffic, NODE, points)
+    sums = [part.groupby(keys, observed=True)["total_bytes"].sum().reset_index() for part in parts]
+    sent = concat_parts(sums, keys).set_index(keys)
     nodes = traffic.groupby(JOB, observed=True)["node"].nunique()
     table = table.join(sent, on=keys).join(nodes, on=JOB)
     # A server may finish its first round before any node does.

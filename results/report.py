@@ -8,6 +8,7 @@ import json
 import os
 import sys
 import threading
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
@@ -57,6 +58,7 @@ from decentral.results.read import (
     NOT_CHECKED,
     NOT_TRUSTWORTHY,
     Job,
+    Problem,
     Run,
     describe_node_count,
     read_run,
@@ -68,6 +70,7 @@ from decentral.system import CAN_FORK, count_cores
 
 FORMATS: tuple[Format, ...] = ("pdf", "png")
 _TEMPLATES = Path(__file__).parent / "templates"
+_MAX_LISTED_LOG_PROBLEMS = 5
 
 
 def write_report(folder: Path, extra_format: Format | None = None) -> Run:
@@ -273,6 +276,7 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         seeds=table_from_rows(*tables.build_seed_rows(run), 4),
         traffic=tables.build_traffic_table(run),
         recorded_plots={name: plot.name for name, plot in list_recorded_plots(run).items()},
+        problems=list_problems(run),
         provenance=tables.list_provenance(run),
         figures=[(drawn, base64.b64encode(svg).decode()) for drawn, svg in figures],
     )
@@ -314,6 +318,29 @@ def list_facts(run: Run) -> list[tuple[str, str]]:
         *tables.list_emulation_facts(run),
     ]
     return [(name, value) for name, value in entries if value]
+
+
+def list_problems(run: Run) -> list[Problem]:
+    """Return the problems in the run's files that the report lists.
+
+    A killed job with many nodes may have a problem in every node's log. The list then has the first few
+    problems of each job's node logs, and one entry that counts the others.
+    """
+    if not run.has_many_nodes:
+        return list(run.problems)
+    folders = [problem.where.rpartition("/")[0] for problem in run.problems]
+    totals, seen, listed = Counter(folders), Counter[str](), []
+    for folder, problem in zip(folders, run.problems, strict=True):
+        seen[folder] += 1
+        hidden = totals[folder] - _MAX_LISTED_LOG_PROBLEMS if folder.endswith("/nodes") else 0
+        if hidden < 2 or seen[folder] <= _MAX_LISTED_LOG_PROBLEMS:
+            listed.append(problem)
+        elif seen[folder] == totals[folder]:
+            text = (
+                f"these logs have {hidden:,} more problems; decentral.read(RUN).logs.problems lists them all"
+            )
+            listed.append(Problem(folder, text))
+    return listed
 
 
 def describe_lost_nodes(run: Run) -> list[str]:

@@ -10,6 +10,9 @@ from decentral.results.read import JOB, Run
 def describe_server_traffic(run: Run) -> list[str]:
     """Return one note for each arm whose server has sent data, with the server's mean traffic per job."""
     servers, links = run.network.servers, run.network.links
+    if servers.empty:
+        return []
+    links = links[links["to"].isin(servers["node"])]
     to_server = links.merge(servers[[*JOB, "node"]].rename(columns={"node": "to"}), on=[*JOB, "to"])
     received_bytes = to_server.groupby("arm", observed=True)["delivered_bytes"].sum()
     arms: Any = servers.groupby("arm", observed=True, sort=True)

@@ -218,14 +218,25 @@ def draw_curve(
     return style
 
 
+OFFLINE_BINS = 200
+
+
 def shade_offline_periods(axes: Axes, run: Run) -> None:
-    """Shade the periods in which nodes were offline, darker for more nodes, keeping the axis limits."""
+    """Shade the periods in which nodes were offline, darker for more nodes, keeping the axis limits.
+
+    If many nodes leave and rejoin at different times, the shading shows the mean number of offline nodes in
+    each of ``OFFLINE_BINS`` equal intervals.
+    """
     left, right = axes.get_xlim()
     begins, ends = (np.sort(run.away[name].fillna(right).clip(left, right)) for name in ("from_s", "until_s"))
     times = np.union1d(begins, ends)
     if len(times) < 2:
         return
     offline = np.searchsorted(begins, times[:-1], "right") - np.searchsorted(ends, times[:-1], "right")
+    if run.has_many_nodes and len(offline) > OFFLINE_BINS:
+        offline_s = np.concatenate([[0.0], np.cumsum(offline * np.diff(times))])
+        edges = np.linspace(times[0], times[-1], OFFLINE_BINS + 1)
+        times, offline = edges, np.diff(np.interp(edges, times, offline_s)) / np.diff(edges)
     fraction = offline[None] / sum(job.found for job in run.jobs)
     limits = axes.get_ylim()
     options: dict[str, Any] = {"transform": axes.get_xaxis_transform(), "zorder": 0}
