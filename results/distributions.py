@@ -37,13 +37,7 @@ def count_in_bins(values: npt.NDArray[np.float64]) -> tuple[npt.NDArray[np.float
 
 
 def draw_row_histogram(
-    axes: Axes,
-    values: npt.NDArray[np.float64],
-    middle: float,
-    height: float,
-    color: str,
-    *,
-    filled: bool = True,
+    axes: Axes, values: npt.NDArray[np.float64], middle: float, height: float, color: str
 ) -> None:
     """Draw a histogram of ``values`` along the x axis, mirrored around the horizontal line at ``middle``.
 
@@ -52,7 +46,7 @@ def draw_row_histogram(
     """
     edges, counts = count_in_bins(values)
     half = 0.5 * height * counts / counts.max()
-    face = (color, 0.35) if filled else "white"
+    face = (color, 0.35)
     axes.stairs(
         middle + half,
         edges,

@@ -31,7 +31,7 @@ from decentral.results.distributions import SAMPLED_NODES, count_in_bins, draw_r
 from decentral.results.labels import escape_mathtext, make_label, make_unique_labels
 from decentral.results.metrics import FAST, MIN_SEEDS_FOR_CI, SLOW, UNIFORM, UNLIMITED
 from decentral.results.quantities import MB, confidence_interval, format_metric_value
-from decentral.results.read import JOB, MAX_DETAILED_NODES, Run, read_class_counts
+from decentral.results.read import JOB, MAX_DETAILED_NODES, MAX_LOGGED_TRANSFERS, Run, read_class_counts
 from decentral.results.style import (
     GRAY,
     OFFLINE_BINS,
@@ -256,8 +256,7 @@ def plots(run: Run) -> list[Plot]:
             "The nodes with the fastest and the slowest uplinks, for the first seed of each arm. A node's "
             "upper bars show local training. Its lower bars show its outgoing transfers, with "
             "simultaneous transfers in separate rows. A triangle marks queued messages that the node "
-            "dropped when it refilled its queue."
-            + (" The figure of the uplink utilization covers all nodes." if run.has_many_nodes else ""),
+            "dropped when it refilled its queue." + _describe_logged_transfers(run),
         ),
     ]
     if len(run.arms) <= MAX_PLOTTED_ARMS or find_sweep_run(run) is not run:
@@ -353,6 +352,17 @@ def _describe_curve_samples(run: Run) -> str:
     samples = sorted(set(rows.loc[~rows["final"], "samples"].dropna()))
     count = f"{samples[0]:,.0f} fixed samples of the" if len(samples) == 1 else "the"
     return f"Models are evaluated after aggregation on {count} {evaluation_split(run)} split."
+
+
+def _describe_logged_transfers(run: Run) -> str:
+    """Return caption sentences on what the timeline leaves out, or "" unless the run has many nodes."""
+    if not run.has_many_nodes:
+        return ""
+    limit = f" The log holds only the first {MAX_LOGGED_TRANSFERS:,} transfers of a job."
+    return (
+        " The nodes are chosen among those whose transfers were logged."
+        f"{limit if run.network.transfers_until_s else ''}"
+    )
 
 
 def _describe_final_evaluation(run: Run) -> str:
@@ -685,6 +695,7 @@ def plot_final_distribution(run: Run) -> Figure | None:
                 markeredgewidth=0,
                 clip_on=False,
             )
+        box_color = "#222222" if run.has_many_nodes else style.color
         axes.boxplot(
             [values],
             positions=[height],
@@ -695,10 +706,10 @@ def plot_final_distribution(run: Run) -> Figure | None:
             showmeans=True,
             meanline=True,
             manage_ticks=False,
-            boxprops={"color": style.color},
-            whiskerprops={"color": style.color},
-            capprops={"color": style.color},
-            medianprops={"color": style.color, "linewidth": 1.0},
+            boxprops={"color": box_color},
+            whiskerprops={"color": box_color},
+            capprops={"color": box_color},
+            medianprops={"color": box_color, "linewidth": 1.0},
             meanprops={"color": GRAY, "linewidth": 2.0, "linestyle": "-"},
         )
     label = f"final {metric_label(run, direction=False)} per node"
@@ -857,7 +868,9 @@ def plot_uplink_utilization(run: Run) -> Figure | None:
             middle = position + _SHIFTS[name]
             if run.has_many_nodes:
                 height = 0.7 if name == UNIFORM else 0.32
-                draw_row_histogram(axes, busy, middle, height, style.color, filled=name != SLOW)
+                draw_row_histogram(axes, busy, middle, height, style.color)
+                if classes != [UNIFORM]:
+                    axes.text(102.0, middle, name, va="center", fontsize=8)
             else:
                 axes.plot(
                     busy,
@@ -875,10 +888,7 @@ def plot_uplink_utilization(run: Run) -> Figure | None:
             )
     label_arm_rows(axes, [style for _, style, _ in rows], "utilization of a node's uplink (% of the run)")
     axes.set_xlim(0.0, 100.0)
-    if classes != [UNIFORM] and run.has_many_nodes:
-        faces = {f"{name} uplinks": "white" if name == SLOW else (GRAY, 0.35) for name in classes}
-        add_patch_legend(figure, [Patch(fc=face, ec=GRAY, label=label) for label, face in faces.items()])
-    elif classes != [UNIFORM]:
+    if classes != [UNIFORM] and not run.has_many_nodes:
         handles = [
             Line2D(
                 [],

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -92,6 +93,8 @@ SERVER_PREFIX = "server."
 """The prefix of the fields that a job's server has recorded."""
 MAX_DETAILED_NODES = 500
 """The most nodes per job for which the report shows each node. Larger runs get distributions instead."""
+MAX_LOGGED_TRANSFERS = 20_000
+"""The number of transfers after which a job's network log records no more of them."""
 _BLOCK_BYTES, _BLOCK_ROWS, _PART_ROWS = 1 << 20, 100_000, 500_000
 """Limits on temporary memory: the text that is parsed at once, the table rows that are kept as Python
 objects, and the rows in one part of ``forward_fill_in_parts``."""
@@ -157,7 +160,7 @@ def read_log(path: Path, consume: Callable[[list[Event]], None] | None = None) -
 
 
 def _parse_blocks(path: Path, problems: list[str]) -> Iterator[list[Event]]:
-    """Yield the intact lines of a log as blocks of events, and add a sentence on any damage to ``problems``."""
+    """Yield the intact lines of a log as blocks of events, and describe any damage in ``problems``."""
     damaged: list[int] = []
     first_line, tail = 1, b""
     with path.open("rb") as file:
@@ -373,6 +376,8 @@ class Network:
             ``FIELDS["transfer"]``. ``tag`` is the round of the message.
         servers: one row per job that has a server, with the columns of ``uplinks``. With n nodes, the server
             has the number n. The other tables contain only what the nodes have sent.
+        transfers_until_s: for each job whose log reached ``MAX_LOGGED_TRANSFERS``, the time at which it did.
+            ``transfers`` lacks the transfers that ended later.
     """
 
     headers: Mapping[tuple[str, int], Event]
@@ -380,6 +385,7 @@ class Network:
     links: pd.DataFrame
     transfers: pd.DataFrame
     servers: pd.DataFrame
+    transfers_until_s: Mapping[tuple[str, int], float] = field(default_factory=dict)
 
 
 def align_evaluations(
@@ -820,7 +826,12 @@ def read_run(folder: Path, only: tuple[str, int] | None = None) -> Run:
         away=tables["away"],
         leakage=tables["leakage"],
         network=Network(
-            reader.networks, tables["uplink"], tables["links"], tables["transfer"], tables["server_uplink"]
+            reader.networks,
+            tables["uplink"],
+            tables["links"],
+            tables["transfer"],
+            tables["server_uplink"],
+            reader.transfers_until_s,
         ),
         fidelity=tuple(_read_fidelity(folder, jobs)),
         problems=tuple(reader.problems),
@@ -876,6 +887,7 @@ class _Reader:
     Attributes:
         problems: the problems that were found so far.
         networks: the header of each network log, by (arm, seed).
+        transfers_until_s: the times for ``Network.transfers_until_s``.
         server_rounds: the rounds of the servers, which are kept apart from the rounds of the nodes.
     """
 
@@ -886,6 +898,8 @@ class _Reader:
         self._links = LinkTable(LINK_COUNTERS)
         self.problems: list[Problem] = []
         self.networks: dict[tuple[str, int], Event] = {}
+        self._transfer_counts = Counter[tuple[str, int]]()
+        self.transfers_until_s: dict[tuple[str, int], float] = {}
         self.server_rounds = _EventTable("round")
 
     def read_job(self, job: Job, settings: Mapping[str, Any]) -> Job:
@@ -1022,6 +1036,10 @@ class _Reader:
         for kind in ("uplink", "transfer", "server_uplink"):
             self._add(job, kind, [event for event in events if event["event"] == kind])
         self._links.add(job.arm, job.seed, (event for event in events if event["event"] == "links"))
+        ends_s = [event["end_s"] for event in events if event["event"] in ("transfer", "server_transfer")]
+        self._transfer_counts[job.arm, job.seed] += len(ends_s)
+        if ends_s and self._transfer_counts[job.arm, job.seed] >= MAX_LOGGED_TRANSFERS:
+            self.transfers_until_s[job.arm, job.seed] = max(ends_s)
 
     def _add(self, job: Job, kind: str, events: Sequence[Event], **log_names: str) -> None:
         self._tables[kind].add(job, events, **log_names)

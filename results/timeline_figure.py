@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from decentral.results.read import JOB, Run
+from decentral.results.read import JOB, NODE, Run
 from decentral.results.style import add_patch_legend, assign_run_styles, new_figure
 from decentral.results.tables import time_label
 
@@ -39,9 +39,16 @@ def plot_timeline(run: Run) -> Figure | None:
         return None
     seeds = all_transfers.groupby("arm", observed=True, sort=True)["seed"].min()
     panels = [(arm, style, int(seeds[arm])) for arm, style in assign_run_styles(run).items() if arm in seeds]
-    end = min(_plotted_duration(run), float(all_transfers["end_s"].max()))
+    duration_s = _plotted_duration(run)
+    end = min(duration_s, float(all_transfers["end_s"].max()))
+    uplinks, logged_until_s = run.network.uplinks, {}
+    if run.has_many_nodes:  # The log may have the transfers of only a few nodes, or only the earliest ones.
+        uplinks = uplinks.merge(all_transfers[NODE].drop_duplicates(), on=NODE)
+        logged_until_s = dict(run.network.transfers_until_s)
+        if logged_until_s and np.isfinite(duration_s):
+            end = duration_s
     max_nodes = 6 if len(panels) <= 2 else 4 if len(panels) <= 4 else 2
-    chosen = [select_nodes(_select_job(run.network.uplinks, arm, seed), max_nodes) for arm, _, seed in panels]
+    chosen = [select_nodes(_select_job(uplinks, arm, seed), max_nodes) for arm, _, seed in panels]
     height = 0.85 + sum(0.42 + 0.36 * len(nodes) for nodes in chosen)
     figure, all_axes = new_figure(len(panels), height, stacked=True)
     has_drop_marks = False
@@ -53,6 +60,8 @@ def plot_timeline(run: Run) -> Figure | None:
                 _draw_drops(axes, position, rounds[rounds["node"] == node], end) or has_drop_marks
             )
             _draw_transfers(axes, position, transfers[transfers["node"] == node], end)
+            if (until_s := logged_until_s.get((arm, seed), end)) < end:
+                _draw_unlogged(axes, position, until_s, end)
         axes.set_yticks(
             range(len(nodes)), [_format_node_label(node, nodes[node]) for node in reversed(nodes.index)]
         )
@@ -195,6 +204,14 @@ def _draw_transfers(axes: Axes, position: int, transfers: pd.DataFrame, end: flo
             bars = merge_spans(lane_spans, end / 1000) if narrow else lane_spans
             bottom = position + _MIDDLE - 0.02 - (number + 1) * height
             _draw_bars(axes, bars, bottom, height, str(color), edge="none" if narrow else "white")
+
+
+def _draw_unlogged(axes: Axes, position: int, until_s: float, end: float) -> None:
+    """Say in a node's row of transfers that the log has none after ``until_s``, so it does not look idle."""
+    middle = position + (_BOTTOM + _MIDDLE) / 2
+    axes.plot([until_s, end], [middle] * 2, color=_COMPUTE, linewidth=0.6, linestyle=":")
+    box = {"facecolor": "white", "edgecolor": "none", "pad": 1.0}
+    axes.text(end, middle, "not logged", ha="right", va="center", fontsize=6.5, color=_COMPUTE, bbox=box)
 
 
 def _transfer_color(outcome: str, tag: float) -> str:
