@@ -664,6 +664,7 @@ def list_emulation_facts(run: Run) -> list[tuple[str, str]]:
         "latency",
         "conditions",
         "contention",
+        "bandwidth sharing",
         "concurrency",
         "compute",
     ):
@@ -717,6 +718,7 @@ def _describe_emulation(run: Run, arm: str) -> dict[str, str]:
     window = (
         f", window of {effective['tcp_window_bytes']:,.0f} bytes" if effective.get("tcp_window_bytes") else ""
     )
+    tolerance = effective.get("sharing_tolerance")
     pair_mbps = [bps / 1e6 for bps in effective.get("pair_bps", ())]
     return {
         "network": str(network.get("name") or DASH),
@@ -726,6 +728,7 @@ def _describe_emulation(run: Run, arm: str) -> dict[str, str]:
         "concurrency": _CONCURRENCY.get(concurrency, f"{concurrency} per sender")
         + ("" if effective.get("incoming", "all") == "all" else f", {effective['incoming']} per receiver"),
         "TCP": f"headers, acknowledgments, slow start after an idle period{window}" if tcp else DASH,
+        "bandwidth sharing": f"approximate (tolerance {100 * tolerance:g} %)" if tolerance else DASH,
         "queue flush": flush[abort_on_flush] if isinstance(abort_on_flush, bool) else DASH,
         "latency": DASH if contention == "real" else _format_latency(effective),
         "overhead per message": _format_pair(
