@@ -72,6 +72,8 @@ MAX_DURATION_RATIO = 2
 """Warn if one arm lasts this many times as long as another, as their final results are not comparable."""
 MAX_TIMELINE_CHANGES = 20
 """Maximum number of timeline changes at which the effect of TCP is estimated."""
+MANY_TRANSFERS = 10_000
+"""Suggest ``network.sharing_tolerance`` if this many TCP transfers can be in progress at the same time."""
 TRIAL_ROUNDS = 2
 """Rounds in the trial of a custom algorithm. It takes two, so that the first messages have arrived."""
 _TOLERANCE = 1e-9
@@ -354,6 +356,7 @@ def _job_notes(job: JobSpec, fallbacks: Mapping[str, str], cache: SharedCache) -
         + _adversary_notes(job)
         + describe_server(job)
         + _window_note(job)
+        + _exact_sharing_note(job)
         + per_node_notes(job.arm)
         + cache(partial(local_test_set_notes, job), "test sets", job.training.untrained, _samples_key(job))
         + cache(partial(_undefined_metric_notes, job), _samples_key(job))
@@ -506,6 +509,25 @@ def _tcp_send_times_s(job: JobSpec) -> tuple[float, float] | None:
     tcp_s = _slowest_send_time_s(job, traffic.messages, wire_bytes, pauses_ns)
     round_s = plain_s + job.world.compute.nominal_ns / NS_PER_S
     return (plain_s, tcp_s) if tcp_s - plain_s > 0.1 * round_s else None
+
+
+def _exact_sharing_note(job: JobSpec) -> list[str]:
+    """Return a note if approximate bandwidth sharing would make the job much faster to emulate.
+
+    The cost of exact sharing per message grows with the number of simultaneous transfers. If the algorithm's
+    traffic is irregular, the estimate assumes one transfer per node.
+    """
+    settings, n = job.world.network.settings, job.arm.nodes
+    if not settings.tcp or settings.sharing_tolerance is not None:
+        return []
+    traffic = None if has_irregular_traffic(job.arm) else estimate_traffic(job)
+    limits = [limit for limit in (settings.concurrency, settings.incoming) if limit != "all"]
+    transfers = round(n * min(1 if traffic is None else traffic.messages, n - 1, *limits))
+    if transfers < MANY_TRANSFERS:
+        return []
+    problem = f"sharing the bandwidth exactly among up to {transfers:,} simultaneous TCP transfers is slow"
+    advice = "set it to 0.02 for a faster emulation, in which a link's load can be wrong by up to 2 %"
+    return [format_problem("network.sharing_tolerance", None, problem, advice)]
 
 
 def _window_note(job: JobSpec) -> list[str]:

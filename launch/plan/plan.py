@@ -171,6 +171,8 @@ def _describe_network(job: JobSpec) -> str:
             phrases.append(
                 f"{quantity} {' to '.join(dict.fromkeys(f'{end / per_unit:.3g}' for end in ends))} {unit}"
             )
+    if tolerance := model.settings.sharing_tolerance:
+        phrases.append(f"approximate bandwidth sharing (tolerance {100 * tolerance:g} %)")
     files = sum(period.path is not None for period in arm.timeline)
     counts = {"period": len(arm.timeline) - files, "file": files}
     if timeline_counts := [_format_count(count, noun) for noun, count in counts.items() if count]:
