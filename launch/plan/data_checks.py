@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from decentral import INFINITE_NS, NS_PER_S, AnyArray
+from decentral import INFINITE_NS, NS_PER_S, AnyArray, IntArray
 from decentral.breakpoints import run_trial, skip_breakpoints
 from decentral.errors import (
     ConfigError,
@@ -56,6 +56,7 @@ from decentral.launch.trainers.local import load_learning, load_task
 from decentral.launch.trainers.sample_selection import partition_samples, select_evaluation_samples
 from decentral.launch.trainers.task_checks import check_membership_inference, check_poisoning
 from decentral.network import tcp
+from decentral.network.model import without_repeats
 from decentral.system import CAN_RUN_AGENT
 from decentral.training.interfaces import FLOAT_BYTES, LoadedTask
 from decentral.training.losses_and_metrics import UndefinedMetric
@@ -74,6 +75,8 @@ MAX_TIMELINE_CHANGES = 20
 """Maximum number of timeline changes at which the effect of TCP is estimated."""
 MANY_TRANSFERS = 10_000
 """Suggest ``network.sharing_tolerance`` if this many TCP transfers can be in progress at the same time."""
+MAX_ESTIMATED_PAIRS = 10**6
+"""With more pairs of nodes, sending times are estimated from a sample of the receivers."""
 TRIAL_ROUNDS = 2
 """Rounds in the trial of a custom algorithm. It takes two, so that the first messages have arrived."""
 _TOLERANCE = 1e-9
@@ -428,9 +431,8 @@ def _max_rounds_duration_s(job: JobSpec) -> float:
         round_s += arm.algorithm.settings["timeout_s"]
     if world.synchronous and (traffic := estimate_traffic(job)) and traffic.messages:
         nbytes = traffic.models * world.outline.model_bytes / traffic.messages
-        round_s += (
-            _slowest_send_time_s(job, traffic.messages, nbytes) + world.network.latency_ns.max() / NS_PER_S
-        )
+        latency_s = without_repeats(world.network.latency_ns).max() / NS_PER_S
+        round_s += _slowest_send_time_s(job, traffic.messages, nbytes) + latency_s
     return arm.run.max_rounds * round_s
 
 
@@ -503,8 +505,9 @@ def _tcp_send_times_s(job: JobSpec) -> tuple[float, float] | None:
         return None
     nbytes = ceil(model.parameters * model.value_bytes / arm.fragments.count)
     wire_bytes = tcp.wire_bytes(nbytes)
-    pauses_ns = tcp.slow_start_ns(8 * wire_bytes, network.uncontended_bps, network.round_trip_ns)
-    pauses_ns += network.round_trip_ns  # the sender waits for the acknowledgment
+    bps, round_trip_ns = _sample_links(job)
+    pauses_ns = tcp.slow_start_ns(8 * wire_bytes, bps, round_trip_ns)
+    pauses_ns += round_trip_ns  # the sender waits for the acknowledgment
     plain_s = _slowest_send_time_s(job, traffic.messages, nbytes)
     tcp_s = _slowest_send_time_s(job, traffic.messages, wire_bytes, pauses_ns)
     round_s = plain_s + job.world.compute.nominal_ns / NS_PER_S
@@ -563,12 +566,11 @@ def _window_limited_s(messages: float, nbytes: int, job: JobSpec) -> tuple[float
     unlimited window and with the default window. TCP's slow start is ignored. The result is None if the
     default window makes a round at most 10 % longer.
     """
-    network, wire_bytes = job.world.network, tcp.wire_bytes(nbytes)
-    waits_ns = tcp.window_wait_ns(
-        nbytes, tcp.LINUX_WINDOW_BYTES, network.uncontended_bps, network.round_trip_ns
-    )
-    unlimited_s = _send_times_s(job, messages, wire_bytes, network.round_trip_ns)
-    limited_s = _send_times_s(job, messages, wire_bytes, network.round_trip_ns + waits_ns)
+    wire_bytes = tcp.wire_bytes(nbytes)
+    bps, round_trip_ns = _sample_links(job)
+    waits_ns = tcp.window_wait_ns(nbytes, tcp.LINUX_WINDOW_BYTES, bps, round_trip_ns)
+    unlimited_s = _send_times_s(job, messages, wire_bytes, round_trip_ns)
+    limited_s = _send_times_s(job, messages, wire_bytes, round_trip_ns + waits_ns)
     if job.world.synchronous:  # All nodes wait for the slowest one.
         before_s, after_s = float(unlimited_s.max()), float(limited_s.max())
     else:
@@ -576,6 +578,19 @@ def _window_limited_s(messages: float, nbytes: int, job: JobSpec) -> tuple[float
         before_s, after_s = float(unlimited_s[node]), float(limited_s[node])
     round_s = before_s + job.world.compute.nominal_ns / NS_PER_S
     return (before_s, after_s) if after_s - before_s > 0.1 * round_s else None
+
+
+def _sample_receivers(job: JobSpec) -> IntArray:
+    """Return the receivers over which sending times are averaged. Up to 1,000 nodes, these are all nodes."""
+    n = job.arm.nodes
+    count = MAX_ESTIMATED_PAIRS // n
+    return np.arange(n) if count >= n else job.world.seeds.rng("plan/receivers").permutation(n)[:count]
+
+
+def _sample_links(job: JobSpec) -> tuple[AnyArray, AnyArray]:
+    """Return the bandwidths and round-trip times from every node to the nodes of ``_sample_receivers``."""
+    network, receivers = job.world.network, _sample_receivers(job)
+    return network.uncontended_bps_to(receivers), network.round_trip_ns[:, receivers]
 
 
 def _slowest_send_time_s(
@@ -590,13 +605,14 @@ def _send_times_s(job: JobSpec, messages: float, nbytes: float, pauses_ns: AnyAr
 
     Recipients are assumed to be chosen uniformly at random. ``pauses_ns`` is the time that each transfer
     spends waiting, for example for TCP acknowledgments. During that time, the node's other transfers can use
-    its upload bandwidth.
+    its upload bandwidth. If ``pauses_ns`` is an array, it has the shape of the results of ``_sample_links``.
     """
-    n, network = job.arm.nodes, job.world.network
-    others, concurrency = ~np.eye(n, dtype=bool), network.settings.concurrency
-    remote_fraction = (~network.same_host).mean(axis=1, where=others)  # traffic within a host uses no uplink
+    n, network, receivers = job.arm.nodes, job.world.network, _sample_receivers(job)
+    others, concurrency = np.arange(n)[:, None] != receivers, network.settings.concurrency
+    # Traffic within a host uses no uplink.
+    remote_fraction = (~network.same_host[:, receivers]).mean(axis=1, where=others)
     parallel_transfers = max(1.0, min(messages, n if concurrency == "all" else concurrency))
-    transfer_ns = 8 * nbytes * NS_PER_S / network.uncontended_bps + pauses_ns
+    transfer_ns = 8 * nbytes * NS_PER_S / network.uncontended_bps_to(receivers) + pauses_ns
     mean_ns = transfer_ns.mean(axis=1, where=others) / parallel_transfers
     uplinks_ns = 8 * nbytes * NS_PER_S / network.uplink_bps * remote_fraction
     needed_s: AnyArray = np.maximum(uplinks_ns, mean_ns) * messages / NS_PER_S
