@@ -50,12 +50,12 @@ def _find_compiled(rng: np.random.Generator, rows: int, columns: int, count: int
     if not is_unused or state["has_uint32"] or (compiled := _compile()) is None:
         return None
     blocks, rest = divmod(rows * columns, _BLOCK_WORDS)
-    found = np.empty(((blocks + 1) * _BLOCK_WORDS, 2), dtype=np.uint64)
-    bound = 2**64 * candidates // columns
-    found = found[: compiled[0](*state["state"]["key"].tolist(), blocks + 1, bound, found.ctypes.data)]
+    bound, limit = 2**64 * candidates // columns, 3 * rows * candidates
+    found = np.empty((limit + _BLOCK_WORDS, 2), dtype=np.uint64)
+    found = found[: compiled[0](*state["state"]["key"].tolist(), blocks + 1, bound, limit, found.ctypes.data)]
     row, column = np.divmod(found[:, 0].astype(np.int64), columns)
     starts = np.searchsorted(row, np.arange(rows + 1))
-    if (starts[1:] - starts[:-1]).min() < count:
+    if len(found) >= limit or (starts[1:] - starts[:-1]).min() < count:
         return None
     generator.advance(blocks)
     generator.random_raw(rest)
@@ -64,7 +64,7 @@ def _find_compiled(rng: np.random.Generator, rows: int, columns: int, count: int
 
 
 @cache
-def _compile() -> tuple[Callable[[int, int, int, int, int], int], object] | None:
+def _compile() -> tuple[Callable[..., int], object] | None:
     """Return the function of ``_write_ir`` and the owner of its code, or None if LLVM cannot run here."""
     try:
         import llvmlite.binding as llvm
@@ -81,15 +81,16 @@ def _compile() -> tuple[Callable[[int, int, int, int, int], int], object] | None
     module.triple = llvm.get_process_triple()
     engine = llvm.create_mcjit_compiler(module, machine)
     engine.finalize_object()
-    prototype = CFUNCTYPE(c_int64, c_uint64, c_uint64, c_int64, c_uint64, c_void_p)
+    prototype = CFUNCTYPE(c_int64, c_uint64, c_uint64, c_int64, c_uint64, c_int64, c_void_p)
     return prototype(engine.get_function_address("find_small")), engine
 
 
 def _write_ir() -> str:
-    """Return the LLVM code of ``find_small(key0, key1, blocks, bound, found)``.
+    """Return the LLVM code of ``find_small(key0, key1, blocks, bound, limit, found)``.
 
     The function generates the first ``blocks`` blocks of four 64-bit words. For each word below ``bound``, it
-    appends the word's position and value to ``found``. It returns the number of these words.
+    appends the word's position and value to ``found``. It returns the number of these words. It stops
+    early after the block with which this number reaches ``limit``.
     """
     lines = []
     words = ["%counter", "0", "0", "0"]  # NumPy increments the counter before it generates a block.
@@ -122,7 +123,7 @@ def _write_ir() -> str:
         ]
     body = "\n".join(lines)
     return f"""
-        define i64 @find_small(i64 %key0, i64 %key1, i64 %blocks, i64 %bound, ptr %found) nounwind {{
+        define i64 @find_small(i64 %key0, i64 %key1, i64 %blocks, i64 %bound, i64 %limit, ptr %found) {{
         entry:
             br label %loop
         loop:
@@ -132,7 +133,9 @@ def _write_ir() -> str:
             %first = mul i64 %block, {_BLOCK_WORDS}
             {body}
             %has_more = icmp slt i64 %counter, %blocks
-            br i1 %has_more, label %loop, label %done
+            %has_room = icmp slt i64 %count4, %limit
+            %continues = and i1 %has_more, %has_room
+            br i1 %continues, label %loop, label %done
         done:
             ret i64 %count4
         }}
