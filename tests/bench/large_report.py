@@ -16,10 +16,12 @@ import subprocess
 import sys
 import tempfile
 import time
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
 
+from decentral.network.links import MAX_RECORDED_TRANSFERS, MAX_TRACED_NODES
 from decentral.results.read import LINK_COUNTERS
 from tests.support.synthetic_run import LogEvent
 
@@ -61,7 +63,10 @@ def spread_links(event: LogEvent, nodes: int) -> LogEvent:
     spread = {**event, "to": used.tolist()}
     for name, messages in counts.items():
         spread |= {name: messages[used].tolist(), f"{name}_bytes": (size * messages[used]).tolist()}
-    return spread
+    # The emulator omits the lists of zeros in very large jobs.
+    return {
+        key: value for key, value in spread.items() if nodes <= 4000 or key not in LINK_COUNTERS or any(value)
+    }
 
 
 def enlarge(small: Path, large: Path, nodes: int) -> None:
@@ -81,6 +86,13 @@ def enlarge(small: Path, large: Path, nodes: int) -> None:
     (job / "metrics.jsonl").write_text(format_lines(averages))
     logs = [format_lines(read_events(job / f"nodes/{node:03d}.jsonl")) for node in range(SMALL)]
     header, *events, end = read_events(job / "network.jsonl")
+    transfers = [event for event in events if event["event"] == "transfer"]
+    events = [event for event in events if event["event"] != "transfer"]
+    if nodes > MAX_TRACED_NODES:
+        transfers = [event for event in transfers if event["node"] < 8]
+    else:
+        copies = (each | {"node": node} for each in transfers for node in range(each["node"], nodes, SMALL))
+        transfers = list(islice(copies, MAX_RECORDED_TRANSFERS))
     by_node = [[event for event in events if event["node"] == node] for node in range(SMALL)]
     # All copies of a node have the same links, which makes the folder much quicker to write.
     traffic = [
@@ -93,7 +105,7 @@ def enlarge(small: Path, large: Path, nodes: int) -> None:
             old, new = f'"node":{node % SMALL},', f'"node":{node},'
             (job / f"nodes/{node:03d}.jsonl").write_text(logs[node % SMALL].replace(old, new))
             network.write(traffic[node % SMALL].replace(old, new))
-        network.write(format_lines([end]))
+        network.write(format_lines([*transfers, end]))
 
 
 def measure_report(folder: Path, nodes: int) -> dict[str, float]:
