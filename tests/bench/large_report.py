@@ -22,6 +22,7 @@ from pathlib import Path
 import numpy as np
 
 from decentral.network.links import MAX_RECORDED_TRANSFERS, MAX_TRACED_NODES
+from decentral.network.network_log import MAX_NODES_WITH_ZEROS
 from decentral.results.read import LINK_COUNTERS
 from tests.support.synthetic_run import LogEvent
 
@@ -65,7 +66,9 @@ def spread_links(event: LogEvent, nodes: int) -> LogEvent:
         spread |= {name: messages[used].tolist(), f"{name}_bytes": (size * messages[used]).tolist()}
     # The emulator omits the lists of zeros in very large jobs.
     return {
-        key: value for key, value in spread.items() if nodes <= 4000 or key not in LINK_COUNTERS or any(value)
+        key: value
+        for key, value in spread.items()
+        if nodes <= MAX_NODES_WITH_ZEROS or key not in LINK_COUNTERS or any(value)
     }
 
 
