@@ -46,7 +46,7 @@ class Mode(NamedTuple):
 
 
 _ENGINES = ("compiled_adam", "batched_momentum", "eager_adam", "eager_batchnorm")
-_FEATURES = ("tcp", "churn_asynchronous", "sign_flip")
+_FEATURES = ("tcp", "tcp_tolerance", "churn_asynchronous", "sign_flip")
 MODES = {
     "checkpoints": Mode("inline", True, False, (*CASES,)),
     "resumed": Mode(

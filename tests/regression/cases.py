@@ -149,6 +149,10 @@ _CASES = [
     _with_torch("eager_cifar", {**_EPIDEMIC, **_CIFAR}, tolerance=_NONSMOOTH_TOLERANCE),
     # Networks
     Case("tcp", {**_DIVSHARE, **_CONCURRENT_TRANSFERS, "network.tcp": True, "network.latency_ms": 1.0}),
+    Case(
+        "tcp_tolerance",
+        {**_ARMS["mosaic"], **_CONCURRENT_TRANSFERS, "network.tcp": True, "network.sharing_tolerance": 0.02},
+    ),
     Case("shared_links", {**_ARMS["mosaic"], **_CONCURRENT_TRANSFERS, "network.loss": 0.02}),
     Case("churn_asynchronous", {**_DIVSHARE, "timeline": _CHURN}),
     Case("churn_synchronous", {**_EPIDEMIC, "timeline": _CHURN}),
