@@ -44,7 +44,7 @@ def cache_folder() -> Path:
 
 
 def code_folder() -> Path | None:
-    """Return the folder that caches machine code compiled for training, or None if no cache is available."""
+    """Return the folder that caches compiled machine code, or None if no cache is available."""
     try:
         return cache_folder() / "compiled"
     except PreflightError:

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.messages import MessageInfo
 from decentral.network import tcp
-from decentral.network.compiled_sharing import CompiledSharing
+from decentral.network.compiled_sharing import CompiledSharing, load_code
 from decentral.network.link_prices import LinkPrices
 from decentral.network.model import NetworkModel
 from decentral.state import Stateful
@@ -545,5 +545,16 @@ def create_flows(model: NetworkModel) -> Flows:
     """
     if model.settings.tcp:
         return TcpConnections(model)
-    one_link = model.settings.contention == "uplink" or model.settings.concurrency == 1
-    return SingleLinkSharing(model) if one_link and model.hosts is None else NetworkWideSharing(model)
+    return SingleLinkSharing(model) if _competes_on_one_link(model) else NetworkWideSharing(model)
+
+
+def preload_machine_code(model: NetworkModel) -> None:
+    """Load now any machine code that ``model`` needs, so that a job in real time does not pause for it."""
+    settings = model.settings
+    if settings.sharing_tolerance is None and (settings.tcp or not _competes_on_one_link(model)):
+        load_code(proportional=settings.tcp)
+
+
+def _competes_on_one_link(model: NetworkModel) -> bool:
+    """Return whether, without TCP, each transfer competes with other transfers on only one link."""
+    return model.hosts is None and (model.settings.contention == "uplink" or model.settings.concurrency == 1)

@@ -38,6 +38,7 @@ from decentral.launch.trainers.local import LocalLearning, load_learning
 from decentral.launch.trainers.step_settings import get_step_settings
 from decentral.launch.worker.server import ModelWithoutData, SilentListener
 from decentral.messages import Message
+from decentral.network.bandwidth_sharing import preload_machine_code
 from decentral.network.links import Links
 from decentral.network.network_log import describe_network, write_network_log
 from decentral.network.timeline import ChangingLinks
@@ -453,6 +454,8 @@ class Emulation:
             self.timekeeper = real_timekeeper = RealNetworkTimekeeper(gathered, **options)
             self._hosts = real_timekeeper.hosts
             return
+        if is_real_time:
+            preload_machine_code(network)
         self._links = Links(network, traced_ns) if timeline is None else ChangingLinks(timeline, traced_ns)
         if world.stop_target is None:
             self.timekeeper = (RealTimekeeper if is_real_time else Timekeeper)(self._links, **options)

@@ -172,6 +172,7 @@ def summarize(measurements: Sequence[Measurement], baseline: Sequence[Measuremen
         "ratio": round(statistics.median(ratios), 3),
         "ratio_range": [round(min(ratios), 3), round(max(ratios), 3)],
         "same_bits": len({each.digest for each in (*measurements, *baseline)}) == 1,
+        "digest": first.digest,
         "messages": first.messages,
         "arrived": first.arrived,
         "time_s": first.time_s,

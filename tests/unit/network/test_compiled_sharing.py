@@ -18,14 +18,17 @@ import pytest
 from decentral import INFINITE_NS
 from decentral.checkpoint.file_format import decode, encode
 from decentral.compiler import machine_code
+from decentral.launch.plan.compose import compose_job
+from decentral.launch.worker.workload import Emulation, load_workload
 from decentral.messages import MessageInfo
-from decentral.network import compiled_sharing
+from decentral.network import bandwidth_sharing, compiled_sharing
 from decentral.network.bandwidth_sharing import Flow, NetworkWideSharing
 from decentral.network.compiled_sharing import CompiledSharing, load_code
 from decentral.network.links import Links
 from decentral.network.model import LinkSettings, NetworkModel
 from decentral.network.sharing_code import RateUpdate
 from decentral.seeding import Seeds
+from tests.support.asynchronous_arms import make_network_arm, star
 from tests.support.bandwidth_cases import random_model, run_random_traffic
 from tests.support.paths import ROOT
 
@@ -147,6 +150,25 @@ def test_numpy_continues_if_machine_code_cannot_run(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(compiled_sharing, "load_code", load_code.__wrapped__)
     assert compiled_sharing.load_code(proportional=True) is None
     assert list(record_states(1, tcp=True)) == expected
+
+
+@pytest.mark.parametrize(
+    ("clock", "settings", "expected"),
+    [
+        ("wall", {"tcp": True}, [True]),
+        ("wall", {"contention": "both", "concurrency": "all"}, [False]),
+        ("wall", {}, []),
+        ("virtual", {"tcp": True}, []),
+    ],
+)
+def test_a_job_in_real_time_loads_its_code_before_it_starts(
+    clock: str, settings: dict[str, Any], expected: list[bool], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loaded: list[bool] = []
+    monkeypatch.setattr(bandwidth_sharing, "load_code", lambda *, proportional: loaded.append(proportional))
+    arm = make_network_arm("divshare", network=star(**settings), run={"clock": clock})
+    Emulation(load_workload(compose_job(arm, 1), {}), bytes(8))
+    assert loaded == expected
 
 
 def test_the_code_is_compiled_once_per_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
