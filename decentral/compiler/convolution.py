@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import reduce
+from functools import cache, partial, reduce
 from itertools import product
+from math import prod
 from operator import add, truediv
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -21,6 +22,9 @@ if TYPE_CHECKING:
 
 Pair: TypeAlias = Sequence[int]
 """A pair of values: one for the vertical axis and one for the horizontal axis."""
+
+_MIN_BORDER_FILL = 8192
+"""The number of values in a padded image from which only its border is filled, and not the whole image."""
 
 
 def convolution(
@@ -168,7 +172,15 @@ def _pad_and_dilate(
     if shape == x.shape:
         return x
     out = program.allocate(shape)
-    program.map(identity, fill_value, into=out)
+    if set(steps) != {1} or prod(static_shape(shape[1:])) < _MIN_BORDER_FILL:
+        program.map(identity, fill_value, into=out)
+    else:
+        for axis, margin in enumerate(before, 2):
+            side, inner_side = static_shape((shape[axis], x.shape[axis]))
+            for first, end in ((0, margin), (margin + inner_side, side)):
+                if first < end:
+                    border = replace(out, shape=(*shape[:axis], end - first, *shape[axis + 1 :]))
+                    program.map(identity, fill_value, into=replace(border, offset=first * out.strides[axis]))
     start = sum(margin * stride for margin, stride in zip(before, out.strides[2:], strict=True))
     strides = [stride * step for stride, step in zip(out.strides[2:], steps, strict=True)]
     inside = replace(out, shape=x.shape, strides=(*out.strides[:2], *strides), offset=start)
@@ -228,11 +240,24 @@ def _pool_backward(
     kernel_size, steps, padding, dilation = geometry
     sides = [side + 2 * margin for side, margin in zip(static_shape(x.shape[2:]), padding, strict=True)]
     out = program.allocate((*x.shape[:2], *sides))
-    program.map(identity, 0.0, into=out)
+    is_in_one_window = all(  # whether every pixel lies in exactly one window
+        size == step and side % size == 0 for size, step, side in zip(kernel_size, steps, sides, strict=True)
+    ) and set(dilation) == {1}
+    if not is_in_one_window:
+        program.map(identity, 0.0, into=out)
     for index, elements in enumerate(_window_elements(out, kernel_size, steps, dilation)):
-        program.update(elements, accumulate, *operands, index)
+        if is_in_one_window:
+            program.map(_start_at_zero(accumulate), *operands, index, into=elements)
+        else:
+            program.update(elements, accumulate, *operands, index)
     start = sum(margin * stride for margin, stride in zip(padding, out.strides[2:], strict=True))
     return replace(out, shape=x.shape, offset=start)
+
+
+@cache  # Identical kernels are only recognized if their formulas are the same object.
+def _start_at_zero(accumulate: Formula) -> Formula:
+    """Return the formula for the first contribution to a pixel's gradient."""
+    return partial(accumulate, 0.0)
 
 
 def _pool_arguments(kernel_size: Pair, steps: Pair, ceil_mode: bool) -> tuple[Pair, Pair]:

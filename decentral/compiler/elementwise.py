@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias, TypeVar
 
-from decentral.compiler.loops import FLOAT, Value, float_type
+from decentral.compiler.loops import FLOAT, Value, concatenate, float_type
 from decentral.compiler.tensors import VECTOR_WIDTHS, Axis, Kernel, Offsets, PerSample, add_offsets, advance
 
 T = TypeVar("T")
 Formula: TypeAlias = Callable[..., Any]
 """Computes one result from one element of each input tensor, followed by the scalar arguments."""
 Scalar: TypeAlias = "float | PerSample"
+
+_TRANSPOSED_SIDE = 8
+"""The side of the square blocks in which a tensor is transposed."""
 
 
 def update_kernel(
@@ -44,6 +47,16 @@ def map_kernel(
         in_place: whether ``formula`` gets the output's current element as its first argument.
     """
     vector_axis, others = _choose_vector_axis(axes, kernel.dtypes, range(len(kernel.dtypes)))
+    if vector_axis.size == 1 and formula is identity and kernel.dtypes == (FLOAT, FLOAT):
+        contiguous = [
+            axis
+            for tensor in (0, 1)
+            for axis in axes
+            if axis.strides[tensor] == 1 and isinstance(axis.size, int)
+        ]
+        if [axis.strides[0] == 1 for axis in contiguous] == [True, False]:
+            _transpose(kernel, *contiguous, others=[axis for axis in axes if axis not in contiguous])
+            return
     scalar_values = [_scalar_value(kernel, scalar) for scalar in scalars]
     for outer in kernel.loop_nest(others):
         for column, width in kernel.chunks(vector_axis.size):
@@ -55,6 +68,19 @@ def map_kernel(
                 offsets[0],
                 width,
             )
+
+
+def _transpose(kernel: Kernel, written: Axis, read: Axis, *, others: list[Axis]) -> None:
+    """Generate a copy whose output is contiguous along ``written``, and whose input is along ``read``."""
+    for outer in kernel.loop_nest(others):
+        for row, height in kernel.chunks(written.size, (_TRANSPOSED_SIDE,)):
+            for column, width in kernel.chunks(read.size, (_TRANSPOSED_SIDE,)):
+                target, source = advance(advance(outer, written, row), read, column)
+                rows = [kernel.read(1, source + each * written.strides[1], width) for each in range(height)]
+                block = concatenate(rows)
+                for each in range(width):
+                    values = block.shuffle(range(each, block.width, width))
+                    kernel.write(values, 0, target + each * read.strides[0], height)
 
 
 def reduce_kernel(
@@ -89,7 +115,11 @@ def reduce_kernel(
             kernel, kept, reduced, lambda *elements: formula(*elements, *scalar_values), add, initial
         )
     else:
-        for column, width in kernel.chunks(vector_axis.size):
+        # Wide vectors span several registers, whose additions do not wait for each other.
+        is_wide = vector_axis.strides[0] == 1 and isinstance(vector_axis.size, int)
+        for column, width in kernel.chunks(
+            vector_axis.size, (32, *VECTOR_WIDTHS) if is_wide else VECTOR_WIDTHS
+        ):
             for outer in kernel.loop_nest(others):
                 offsets = advance(outer, vector_axis, column)
                 total = kernel.variables(1, initial, float_type(width))

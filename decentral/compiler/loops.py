@@ -125,7 +125,7 @@ class Value:
             return self
         builder, undefined = self.function.builder, ir.Constant(float_type(width), ir.Undefined)
         first_lane = builder.insert_element(undefined, self.llvm, ir.Constant(INT32, 0))
-        mask = ir.Constant(ir.VectorType(INT32, width), [0] * width)
+        mask = ir.Constant(ir.VectorType(INT32, width), None)  # all zeros
         return Value(self.function, builder.shuffle_vector(first_lane, undefined, mask))
 
     def __getitem__(self, lane: int) -> Value:
@@ -136,9 +136,33 @@ class Value:
             self.function, self.function.builder.extract_element(self.llvm, ir.Constant(INT32, lane))
         )
 
+    @property
+    def width(self) -> int:
+        """The number of elements in this vector, or 1 for a scalar."""
+        return getattr(self.type, "count", 1)
+
+    def shuffle(self, lanes: Sequence[int], other: Value | None = None) -> Value:
+        """Return a vector of the elements at the indices ``lanes``, or a scalar if there is only one index.
+
+        If ``other`` is given, the indices continue into that vector, which must have the same type.
+        """
+        if len(lanes) == 1 and other is None:
+            return self[lanes[0]]
+        second = ir.Constant(self.type, ir.Undefined) if other is None else other.llvm
+        mask = ir.Constant(ir.VectorType(INT32, len(lanes)), list(lanes))
+        return Value(self.function, self.function.builder.shuffle_vector(self.llvm, second, mask))
+
+    def repeat(self, count: int) -> Value:
+        """Return a vector that holds ``count`` copies of this float or vector, one after the other."""
+        return self.broadcast(count) if self.width == 1 else self.shuffle([*range(self.width)] * count)
+
+    def add_pairs(self) -> Value:
+        """Add the elements 0 and 1, 2 and 3, and so on. The result is half as wide as this vector."""
+        return self.shuffle(range(0, self.width, 2)) + self.shuffle(range(1, self.width, 2))
+
     def sum_lanes(self) -> Value:
         """Return the sum of the vector's elements, computed by pairwise summation."""
-        terms = [self[lane] for lane in range(getattr(self.type, "count", 1))]
+        terms = [self[lane] for lane in range(self.width)]
         while len(terms) > 1:
             pairs = [first + second for first, second in zip(terms[::2], terms[1::2], strict=False)]
             terms = pairs + terms[2 * len(pairs) :]
@@ -234,6 +258,8 @@ class Function:
             needs_broadcast = isinstance(dtype, ir.VectorType) and not isinstance(value.type, ir.VectorType)
             return value.broadcast(dtype.count).llvm if needs_broadcast else value.llvm
         if isinstance(dtype, ir.VectorType):
+            if isinstance(value, int) and value == 0:  # this short form compiles faster
+                return ir.Constant(dtype, None)
             return ir.Constant(dtype, [self.constant(value, dtype.element)] * dtype.count)
         if dtype == self._precision:
             return ir.Constant(dtype, float(value))
@@ -323,6 +349,22 @@ class Variables:
 
     def __setitem__(self, index: int, value: Number) -> None:
         self._function.builder.store(self._function.constant(value, self._dtype), self._pointers[index])
+
+
+def concatenate(parts: Sequence[Value]) -> Value:
+    """Join floats and vectors of floats into one vector. A single part is returned unchanged."""
+    if len(parts) == 1:
+        return parts[0]
+    middle = 1 << (len(parts) - 1).bit_length() - 1  # a power of 2, so that whole registers are joined
+    halves = concatenate(parts[:middle]), concatenate(parts[middle:])
+    width = max(2, *(half.width for half in halves))
+    first, second = (  # LLVM can only join vectors of the same width
+        half.broadcast(width)
+        if half.width == 1
+        else half.shuffle([lane % half.width for lane in range(width)])
+        for half in halves
+    )
+    return first.shuffle([*range(halves[0].width), *range(width, width + halves[1].width)], second)
 
 
 def _is_constant(value: Number, expected: float) -> bool:

@@ -18,6 +18,7 @@ from decentral.compiler.code_cache import load_entry, store_entry
 from decentral.compiler.loops import POINTER, Function
 from decentral.compiler.program import ALIGNMENT, Program
 from decentral.compiler.tensors import Size, UnsupportedError
+from decentral.compiler.tiling import AVX2, AVX512, NEON, Registers
 from decentral.files.names import list_files
 
 _HEADER_BYTES = 8
@@ -98,7 +99,7 @@ def compile_program(
     path = folder and folder / f"{sha256(key.encode()).hexdigest()[:32]}.o"
     content = None if path is None else load_entry(path)
     if content is None:
-        program = Program(max_batch_size, len(advances))
+        program = Program(max_batch_size, len(advances), _get_registers())
         emit(program)
         program.finish(advances)
         content = program.workspace_bytes.to_bytes(_HEADER_BYTES, "little") + _compile_ir(
@@ -160,6 +161,13 @@ def _create_target_machine() -> tuple[Any, str]:
     )
     # Windows and WSL can share a cache and a CPU, but have different calling conventions.
     return machine, f"{llvm.get_process_triple()} {processor} {features}"
+
+
+def _get_registers() -> Registers:
+    """Return the SIMD registers of this CPU."""
+    if not llvm.get_process_triple().startswith("x86"):
+        return NEON
+    return AVX512 if "+avx512f" in llvm.get_host_cpu_features().flatten().split(",") else AVX2
 
 
 @cache

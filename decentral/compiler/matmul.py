@@ -2,178 +2,188 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Iterator
 
-from decentral.compiler.loops import float_type
-from decentral.compiler.tensors import VECTOR_WIDTHS, Axis, Kernel, Size, add_offsets, advance
-
-_TILE_HEIGHT = 4
-"""The number of rows in a register tile. They share loads of one factor and hide the latency of FMA."""
-
-RESULT, BIAS = 0, 3
-"""The indices of the result and the bias among the kernel's tensors. The factors are 1 and 2."""
+from decentral.compiler.loops import Value, Variables, concatenate, float_type
+from decentral.compiler.tensors import Axis, Kernel, Offsets, add_offsets, advance
+from decentral.compiler.tiling import BIAS, DOT_LANES, RESULT, Tiling
 
 
-class _Tiling(NamedTuple):
-    """How the loops of a matrix product, or a similar product of two tensors, are arranged for speed.
-
-    The result is computed in tiles. A tile is a small block of a few rows that fits in CPU registers, and
-    each row is one SIMD vector. The two tensors that are multiplied are called factors, and have the indices
-    1 and 2.
-
-    Attributes:
-        vector_axis: the result axis along which each vector runs.
-        shared_factor: the index of the factor that is loaded only once for all rows of a tile. It is
-            contiguous along ``vector_axis``.
-        row_factor: the index of the other factor, which is loaded for each row. It is contiguous or broadcast
-            along ``vector_axis``.
-        row_axis: the result axis that leads from one row of a tile to the next.
-        others: the remaining axes of the result.
-    """
-
-    vector_axis: Axis
-    shared_factor: int
-    row_factor: int
-    row_axis: Axis
-    others: list[Axis]
-
-
-def contraction_kernel(kernel: Kernel, axes: tuple[Axis, ...]) -> None:
+def contraction_kernel(kernel: Kernel, tiling: Tiling) -> None:
     """Emit a kernel that multiplies two tensors and sums over the axes that the result lacks.
 
     Args:
         kernel: the kernel to emit into. Its tensors are the result, the two factors, and optionally a bias
             that is added to the result.
-        axes: the loop nest over all tensors.
+        tiling: the loops over all tensors. The result must be contiguous along the columns.
     """
-    summed = [axis for axis in axes if not axis.strides[RESULT]]
-    kept = [axis for axis in axes if axis.strides[RESULT]]
-    tiling = _choose_tiling(kept, len(kernel.dtypes))
-    dot_axis = next((axis for axis in summed if axis.strides[1] == axis.strides[2] == 1), None)
-    if tiling is None and dot_axis is not None:
-        summed.remove(dot_axis)
-        _contract_across_lanes(kernel, kept, summed, dot_axis)
+    origin: Offsets = [0] * len(kernel.dtypes)
+    if tiling.dot_axis is not None:
+        for start, count in _blocks(kernel, tiling.rows, tiling.block):
+            for corner, width, height in _tiles(kernel, tiling, advance(origin, tiling.rows, start), count):
+                _emit_dot_tile(kernel, tiling, corner, width, height)
         return
-    vector_axis, shared_factor, row_factor, row_axis, others = tiling or _scalar_tiling(
-        kept, len(kernel.dtypes)
-    )
-    for column, width in kernel.chunks(vector_axis.size):
-        for outer in kernel.loop_nest(others):
-            for row, height in kernel.chunks(row_axis.size, (_TILE_HEIGHT,)):
-                row_offsets = [
-                    advance(advance(outer, vector_axis, column), row_axis, row + each)
-                    for each in range(height)
-                ]
-                sums = kernel.variables(height, 0, float_type(width))
-                if len(kernel.dtypes) > BIAS:
-                    for index, offsets in enumerate(row_offsets):
-                        sums[index] = kernel.read_along(vector_axis, BIAS, offsets[BIAS], width)
-                for inner in kernel.loop_nest(summed):
-                    shared = kernel.read_along(
-                        vector_axis, shared_factor, add_offsets(row_offsets[0], inner)[shared_factor], width
-                    )
-                    for index, offsets in enumerate(row_offsets):
-                        row_value = kernel.read_along(
-                            vector_axis, row_factor, add_offsets(offsets, inner)[row_factor], width
-                        )
-                        sums[index] = kernel.fma(row_value, shared, sums[index])
-                for index, offsets in enumerate(row_offsets):
-                    if vector_axis.strides[RESULT] == 1:
-                        kernel.write(sums[index], RESULT, offsets[RESULT], width)
-                        continue
-                    for lane in range(width):
-                        kernel.write(sums[index][lane], RESULT, advance(offsets, vector_axis, lane)[RESULT])
+    outermost, *inner_axes = tiling.summed or [Axis(1, (0,) * len(origin))]
+    inner_loops = [(axis, kernel.size(axis.size)) for axis in inner_axes]
+    for start, count in _blocks(kernel, outermost, tiling.block):
+        offsets, row_count = advance(origin, outermost, start), kernel.size(tiling.rows.size)
+        for corner, width, height in _tiles(kernel, tiling, offsets, row_count):
+            unroll = tiling.unroll if 2 * width * height > tiling.width * tiling.height else 1
+            terms = _terms(kernel, [(outermost, count), *inner_loops], unroll)
+            resumes = start > 0 if isinstance(start, Value) else None
+            _emit_tile(kernel, tiling, corner, (width, height), terms, resumes)
 
 
-def _contract_across_lanes(kernel: Kernel, kept: list[Axis], summed: list[Axis], dot_axis: Axis) -> None:
-    """Emit a product of two tensors as dot products, using SIMD vectors along ``dot_axis``.
-
-    Both tensors must be contiguous along ``dot_axis``. Each lane (element) of a vector holds a partial sum,
-    and the lanes are added at the end. ``kept`` holds the axes of the result, and ``summed`` holds the other
-    axes to sum over.
-    """
-    assert isinstance(dot_axis.size, int)
-    width = VECTOR_WIDTHS[-1]
-    vectorized = dot_axis.size // width * width
-    row_axis, others = _choose_row_axis(kept, 2, len(kernel.dtypes))
-    for outer in kernel.loop_nest(others):
-        for row, height in kernel.chunks(row_axis.size, (2 * _TILE_HEIGHT,)):
-            row_offsets = [advance(outer, row_axis, row + index) for index in range(height)]
-            sums, tail_sums = kernel.variables(height, 0, float_type(width)), kernel.variables(height, 0)
-            for inner in kernel.loop_nest(summed):
-                for start in kernel.loop(vectorized, width):
-                    inner_offsets = advance(inner, dot_axis, start)
-                    shared = kernel.read(2, add_offsets(outer, inner_offsets)[2], width)
-                    for index, offsets in enumerate(row_offsets):
-                        sums[index] = kernel.fma(
-                            kernel.read(1, add_offsets(offsets, inner_offsets)[1], width), shared, sums[index]
-                        )
-                for tail_index in range(vectorized, dot_axis.size):
-                    inner_offsets = advance(inner, dot_axis, tail_index)
-                    shared = kernel.read(2, add_offsets(outer, inner_offsets)[2])
-                    for index, offsets in enumerate(row_offsets):
-                        tail_sums[index] = kernel.fma(
-                            kernel.read(1, add_offsets(offsets, inner_offsets)[1]), shared, tail_sums[index]
-                        )
-            for index, offsets in enumerate(row_offsets):
-                total = sums[index].sum_lanes() + tail_sums[index]
-                if len(kernel.dtypes) > BIAS:
-                    total = total + kernel.read(BIAS, offsets[BIAS])
-                kernel.write(total, RESULT, offsets[RESULT])
+def pack_kernel(kernel: Kernel, tiling: Tiling, factor: int) -> None:
+    """Emit a kernel that copies a factor (its second tensor) into panels (its first tensor)."""
+    (summed,), (axis, step) = tiling.summed, tiling.tile_axis(factor)
+    for term in kernel.loop(kernel.size(summed.size)):
+        for start, width in kernel.chunks(axis.size, (step,)):
+            value = kernel.read(1, term * summed.strides[factor] + start, width)
+            kernel.write(value, 0, term * step + start * tiling.panel_stride, width)
 
 
-def _choose_tiling(kept: list[Axis], tensor_count: int) -> _Tiling | None:
-    """Choose how to split the result of a matrix product into small blocks (tiles) of SIMD vectors.
-
-    ``kept`` holds the axes of the result. The vectors run along one of these axes, whose length is rounded up
-    to whole vectors. This function picks the axis with the smallest fraction of such padding. It returns None
-    if no axis can be vectorized.
-    """
-    candidates = [
-        (axis, shared_factor, row_factor)
-        for axis in kept
-        for shared_factor, row_factor in ((2, 1), (1, 2))
-        if isinstance(axis.size, int)
-        and axis.strides[shared_factor] == 1
-        and axis.strides[row_factor] in (0, 1)
-    ]
-    if not candidates:
-        return None
-    vector_axis, shared_factor, row_factor = min(
-        candidates, key=lambda each: (_wasted_lanes(each[0].size), each[0].strides[RESULT])
-    )
-    kept = [axis for axis in kept if axis is not vector_axis]
-    return _Tiling(
-        vector_axis, shared_factor, row_factor, *_choose_row_axis(kept, shared_factor, tensor_count)
-    )
+def _terms(kernel: Kernel, loops: list[tuple[Axis, Value | int]], unroll: int) -> Iterator[Offsets]:
+    """Emit nested loops, each given as an axis and a length, and yield the offsets of each unrolled term."""
+    (axis, count), *inner_loops = loops
+    origin: Offsets = [0] * len(kernel.dtypes)
+    if inner_loops:
+        for index in kernel.loop(count):
+            offsets = advance(origin, axis, index)
+            for inner in _terms(kernel, inner_loops, unroll):
+                yield add_offsets(offsets, inner)
+        return
+    if isinstance(count, int):  # a remainder would make the code longer
+        unroll = next(each for each in range(unroll, 0, -1) if count % each == 0)
+    for start, length in kernel.chunks(count, (unroll,)):
+        for index in range(length):
+            yield advance(origin, axis, start + index)
 
 
-def _scalar_tiling(kept: list[Axis], tensor_count: int) -> _Tiling:
-    return _Tiling(Axis(1, (0,) * tensor_count), 2, 1, *_choose_row_axis(kept, 2, tensor_count))
+def _blocks(kernel: Kernel, axis: Axis, block: int | None) -> Iterator[tuple[Value | int, Value | int]]:
+    """Emit a loop over the blocks of an axis, and yield a block's start and length."""
+    size = kernel.size(axis.size)
+    if block is None:
+        yield 0, size
+        return
+    for start in kernel.loop(size, block):
+        rest = size - start
+        yield start, (rest < block).select(rest, block)
 
 
-def _wasted_lanes(size: Size) -> float:
-    """Return the padding that rounds ``size`` up to whole SIMD vectors, as a fraction of ``size``."""
-    assert isinstance(size, int)
-    return -size % VECTOR_WIDTHS[-1] / size
+def _tiles(
+    kernel: Kernel, tiling: Tiling, origin: Offsets, row_count: Value | int
+) -> Iterator[tuple[Offsets, int, int]]:
+    """Emit loops over the tiles in ``row_count`` rows, and yield a tile's offsets, width and height."""
+    for column, width in kernel.chunks(tiling.columns.size, (tiling.width,)):
+        for outer in kernel.loop_nest(tiling.others):
+            offsets = advance(add_offsets(origin, outer), tiling.between_tiles(tiling.shared_factor), column)
+            for row, height in kernel.chunks(row_count, (tiling.height,)):
+                yield advance(offsets, tiling.between_tiles(tiling.row_factor), row), width, height
 
 
-def _choose_row_axis(kept: list[Axis], shared_factor: int, tensor_count: int) -> tuple[Axis, list[Axis]]:
-    """Choose the axis along which a matrix product computes several rows of its result at once.
+def _vectors(tiling: Tiling, width: int) -> list[tuple[int, int]]:
+    """Return the first column and the number of columns of each SIMD vector in a row of a tile."""
+    step = tiling.vector_columns
+    return [(column, min(step, width - column)) for column in range(0, width, step)]
 
-    Computing rows together is faster if they all use the same values of one input, which is then loaded only
-    once. So this function picks the longest axis along which that input does not change.
+
+def _emit_tile(
+    kernel: Kernel,
+    tiling: Tiling,
+    corner: Offsets,
+    shape: tuple[int, int],
+    terms: Iterator[Offsets],
+    resumes: Value | None,
+) -> None:
+    """Emit one tile, in which each sum starts with the bias and adds its terms one after the other.
 
     Args:
-        kept: the axes of the result to choose from.
-        shared_factor: the index of the input that the rows share.
-        tensor_count: the number of tensors in the operation, including the result.
-
-    Returns:
-        The chosen axis and the remaining axes. If no axis is suitable, a dummy axis of size 1 is chosen.
+        kernel: the kernel to emit into.
+        tiling: the loops over all tensors.
+        corner: the offsets of the tile's first row and column.
+        shape: the width and height of the tile.
+        terms: emits the loops over the terms, and yields a term's offsets from ``corner``.
+        resumes: whether the result holds the sums of earlier blocks, or None if there is only one block.
     """
-    candidates = [axis for axis in kept if not axis.strides[shared_factor]]
-    if not candidates:
-        return Axis(1, (0,) * tensor_count), kept
-    longest = max(candidates, key=lambda axis: axis.size if isinstance(axis.size, int) else _TILE_HEIGHT - 1)
-    return longest, [axis for axis in kept if axis is not longest]
+    (width, height), columns, rows = shape, tiling.columns, tiling.rows
+    vectors = _vectors(tiling, width)
+
+    tile = kernel.at(corner)
+
+    def locate(tensor: int, row: int, column: int) -> int:
+        return row * rows.strides[tensor] + column * columns.strides[tensor]
+
+    def read(view: Kernel, tensor: int, row: int, column: int, lanes: int) -> Value:
+        return view.read_along(columns, tensor, locate(tensor, row, column), lanes)
+
+    sums = [kernel.variables(height, 0, float_type(lanes)) for _, lanes in vectors]
+    cells = [
+        (each, row, *vector) for row in range(height) for each, vector in zip(sums, vectors, strict=True)
+    ]
+    for each, row, column, lanes in cells:
+        if len(kernel.dtypes) > BIAS:
+            each[row] = read(tile, BIAS, row, column, lanes)
+        if resumes is not None:
+            each[row] = resumes.select(read(tile, RESULT, row, column, lanes), each[row])
+    for term in terms:
+        view = tile.at(term)
+        shared = [read(view, tiling.shared_factor, 0, *vector) for vector in vectors]
+        for row in range(height):
+            values: dict[tuple[int, int], Value] = {}
+            for each, other, (column, lanes) in zip(sums, shared, vectors, strict=True):
+                key = column * columns.strides[tiling.row_factor], lanes
+                if key not in values:
+                    values[key] = read(view, tiling.row_factor, row, column, lanes)
+                each[row] = kernel.fma(values[key], other, each[row])
+    for each, row, column, lanes in cells:
+        tile.write(each[row], RESULT, locate(RESULT, row, column), lanes)
+
+
+def _emit_dot_tile(kernel: Kernel, tiling: Tiling, corner: Offsets, width: int, height: int) -> None:
+    """Emit one tile of dot products, whose factors are both contiguous along ``tiling.dot_axis``.
+
+    Each dot product has ``DOT_LANES`` partial sums, and one more sum for the tail of the axis that does not
+    fill a vector. The partial sums are added pairwise. Then the tail's sum is added, and finally the bias.
+    """
+    dot_axis, columns, rows = tiling.dot_axis, tiling.columns, tiling.rows
+    assert dot_axis is not None
+    assert isinstance(dot_axis.size, int)
+    tail = dot_axis.size % DOT_LANES
+
+    def add_terms(sums: list[Variables], groups: list[tuple[int, int]], offsets: Offsets, lanes: int) -> None:
+        """Add ``lanes`` terms for every result. Each vector of ``sums`` holds one group of columns."""
+        view = kernel.at(offsets)
+
+        def read(tensor: int, axis: Axis, index: int) -> Value:
+            return view.read(tensor, index * axis.strides[tensor], lanes)
+
+        shared = [
+            concatenate([read(tiling.shared_factor, columns, first + each) for each in range(count)])
+            for first, count in groups
+        ]
+        for row in range(height):
+            value = read(tiling.row_factor, rows, row)
+            repeated = {count: value.repeat(count) for count in sorted({count for _, count in groups})}
+            for each, other, (_, count) in zip(sums, shared, groups, strict=True):
+                each[row] = kernel.fma(repeated[count], other, each[row])
+
+    vectors = _vectors(tiling, width)
+    sums = [kernel.variables(height, 0, float_type(count * DOT_LANES)) for _, count in vectors]
+    for inner in kernel.loop_nest(tiling.summed):
+        for start in kernel.loop(dot_axis.size - tail, DOT_LANES):
+            add_terms(sums, vectors, advance(add_offsets(corner, inner), dot_axis, start), DOT_LANES)
+    totals = [concatenate([each[row] for each in sums]) for row in range(height)]
+    for _ in range(DOT_LANES.bit_length() - 1):
+        totals = [total.add_pairs() for total in totals]
+    tail_sums = kernel.variables(height, 0, float_type(width))
+    if tail:
+        for inner in kernel.loop_nest(tiling.summed):
+            for index in kernel.loop(tail):
+                offsets = advance(add_offsets(corner, inner), dot_axis, index + (dot_axis.size - tail))
+                add_terms([tail_sums], [(0, width)], offsets, 1)
+    for row, partial in enumerate(totals):
+        offsets, total = advance(corner, rows, row), partial + tail_sums[row]
+        if len(kernel.dtypes) > BIAS:
+            total = total + kernel.read_along(columns, BIAS, offsets[BIAS], width)
+        kernel.write(total, RESULT, offsets[RESULT], width)

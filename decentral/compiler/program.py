@@ -16,8 +16,9 @@ from llvmlite import ir
 from decentral.compiler import elementwise
 from decentral.compiler.elementwise import Formula, Scalar
 from decentral.compiler.loops import BYTE, FLOAT, INTEGER, POINTER, TYPE_BYTES, Function, Value
-from decentral.compiler.matmul import contraction_kernel
+from decentral.compiler.matmul import contraction_kernel, pack_kernel
 from decentral.compiler.tensors import (
+    Axis,
     Kernel,
     PerSample,
     Shape,
@@ -28,6 +29,7 @@ from decentral.compiler.tensors import (
     default_strides,
     numel,
 )
+from decentral.compiler.tiling import AVX2, RESULT, Registers, Tiling, choose_tiling
 
 KernelBody: TypeAlias = Callable[..., None]
 
@@ -66,6 +68,7 @@ class Program:
         max_batch_size: the largest number of samples in a batch.
         pointers: the number of arrays that the caller passes to the compiled program, apart from the
             workspace.
+        registers: the SIMD registers for which the loops are arranged. They affect only the speed.
 
     Attributes:
         module: the LLVM module that holds all functions.
@@ -74,7 +77,8 @@ class Program:
         draws: the number of random operations, such as dropout, that the program has so far.
     """
 
-    def __init__(self, max_batch_size: int, pointers: int) -> None:
+    def __init__(self, max_batch_size: int, pointers: int, registers: Registers = AVX2) -> None:
+        self._registers = registers
         self.max_batch_size, self.workspace_bytes = max_batch_size, 0
         self.seed: Tensor | None = None
         self.draws = 0
@@ -255,8 +259,29 @@ class Program:
             [dict(zip(name, tensor.strides, strict=True)).get(letter, 0) for letter in sizes]
             for name, tensor in zip(names, [into, *factors], strict=False)
         ]
-        self.call(contraction_kernel, [into, *factors], tuple(coalesce_axes(tuple(sizes.values()), strides)))
+        axes = coalesce_axes(tuple(sizes.values()), strides)
+        self._contract(into, factors, choose_tiling(axes, len(strides), self._registers, self.max_batch_size))
         return into
+
+    def _contract(self, into: Tensor, factors: list[Tensor], tiling: Tiling) -> None:
+        """Append the kernel of a contraction, and the copies that its ``tiling`` needs before and after."""
+        for index in tiling.packed:
+            axis, step = tiling.tile_axis(index)
+            size = self.max_size(axis.size)
+            panels = self.allocate(((size + -size % step) * tiling.panel_stride,))
+            self.call(pack_kernel, [panels, factors[index - 1]], tiling, index)
+            factors[index - 1] = panels
+        tiling = tiling.with_packed_factors()
+        if tiling.columns.strides[RESULT] <= 1:
+            self.call(contraction_kernel, [into, *factors], tiling)
+            return
+        transposed, contiguous = self.allocate(into.shape), tiling.with_contiguous_columns()
+        self.call(contraction_kernel, [transposed, *factors], contiguous)
+        copy_axes = tuple(
+            Axis(old.size, (old.strides[RESULT], new.strides[RESULT]))
+            for old, new in zip(tiling.kept, contiguous.kept, strict=True)
+        )
+        self.call(elementwise.map_kernel, [into, transposed], copy_axes, elementwise.identity, ())
 
 
 def _split_operands(

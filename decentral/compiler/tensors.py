@@ -8,6 +8,7 @@ in torch. An axis that depends on the batch size is always outermost in memory.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from math import prod
 from typing import Any, NamedTuple, TypeAlias
@@ -256,6 +257,18 @@ class Kernel(Function):
         """
         return self.batch_size * size.factor if isinstance(size, PerSample) else size
 
+    def at(self, offsets: Offsets) -> Kernel:
+        """Return a view of this kernel in which each tensor starts at its entry in ``offsets``.
+
+        Many accesses at constant offsets from one position compile faster than the same number of sums.
+        """
+        view = copy(self)
+        view._pointers = [
+            Value(self, self.address(pointer.llvm, offset, dtype))
+            for pointer, offset, dtype in zip(self._pointers, offsets, self.dtypes, strict=True)
+        ]
+        return view
+
     def read(self, tensor: int, offset: Value | int, width: int = 1) -> Value:
         """Load one element of a tensor, or a vector of ``width`` contiguous floats."""
         dtype = self.dtypes[tensor] if width == 1 else float_type(width)
@@ -275,19 +288,24 @@ class Kernel(Function):
             return self.read(tensor, offset, width)
         return self.read(tensor, offset).broadcast(width)
 
-    def chunks(self, size: Size, widths: Sequence[int] = VECTOR_WIDTHS) -> Iterator[tuple[Value | int, int]]:
+    def chunks(
+        self, size: Size | Value, widths: Sequence[int] = VECTOR_WIDTHS
+    ) -> Iterator[tuple[Value | int, int]]:
         """Emit loops that cover ``size`` elements in chunks, and yield each chunk's start and width.
 
         The ``widths`` are used in order, and one last chunk takes the remainder. For example, 27 elements
         with the widths (16, 8) give chunks of 16, 8 and 3. If ``size`` depends on the batch size, only the
         first width is used, and the remainder is covered element by element.
         """
-        if isinstance(size, PerSample):
-            count, (width, *_) = self.batch_size * size.factor, widths
-            vectorized = count / width * width if size.factor % width else count
+        if not isinstance(size, int):
+            width = widths[0]
+            count, factor = (
+                (size, 1) if isinstance(size, Value) else (self.batch_size * size.factor, size.factor)
+            )
+            vectorized = count / width * width if factor % width else count
             for start in self.loop(vectorized, width):
                 yield start, width
-            if size.factor % width:
+            if factor % width:
                 for start in self.loop(count - vectorized):
                     yield vectorized + start, 1
             return
