@@ -73,8 +73,8 @@ MAX_DURATION_RATIO = 2
 """Warn if one arm lasts this many times as long as another, as their final results are not comparable."""
 MAX_TIMELINE_CHANGES = 20
 """Maximum number of timeline changes at which the effect of TCP is estimated."""
-MANY_TRANSFERS = 10_000
-"""Suggest ``network.sharing_tolerance`` if this many TCP transfers can be in progress at the same time."""
+MANY_NODES, MANY_TRANSFERS = 1000, 10_000
+"""With this many nodes or simultaneous TCP transfers, ``network.sharing_tolerance`` halves the CPU time."""
 MAX_ESTIMATED_PAIRS = 10**6
 """With more pairs of nodes, sending times are estimated from a sample of the receivers."""
 TRIAL_ROUNDS = 2
@@ -517,8 +517,8 @@ def _tcp_send_times_s(job: JobSpec) -> tuple[float, float] | None:
 def _exact_sharing_note(job: JobSpec) -> list[str]:
     """Return a note if approximate bandwidth sharing would make the job much faster to emulate.
 
-    The cost of exact sharing per message grows with the number of simultaneous transfers. If the algorithm's
-    traffic is irregular, the estimate assumes one transfer per node.
+    The cost of exact sharing per message grows with the numbers of nodes and of simultaneous transfers. If
+    the algorithm's traffic is irregular, the estimate assumes one transfer per node.
     """
     settings, n = job.world.network.settings, job.arm.nodes
     if not settings.tcp or settings.sharing_tolerance is not None:
@@ -526,7 +526,7 @@ def _exact_sharing_note(job: JobSpec) -> list[str]:
     traffic = None if has_irregular_traffic(job.arm) else estimate_traffic(job)
     limits = [limit for limit in (settings.concurrency, settings.incoming) if limit != "all"]
     transfers = round(n * min(1 if traffic is None else traffic.messages, n - 1, *limits))
-    if transfers < MANY_TRANSFERS:
+    if not transfers or (n < MANY_NODES and transfers < MANY_TRANSFERS):
         return []
     problem = f"sharing the bandwidth exactly among up to {transfers:,} simultaneous TCP transfers is slow"
     advice = "set it to 0.02 for a faster emulation, in which a link's load can be wrong by up to 2 %"

@@ -224,23 +224,24 @@ def compose_star_job(nodes: int, **settings: Any) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("nodes", "settings", "is_suggested"),
+    ("nodes", "settings", "transfers"),
     [
-        (200, {}, True),
-        (60, {}, False),
-        (200, {"concurrency": 1}, False),
-        (200, {"incoming": 2}, False),
-        (200, {"tcp": False}, False),
-        (200, {"sharing_tolerance": 0.01}, False),
+        (200, {}, "12,000"),
+        (1000, {"concurrency": 1}, "1,000"),
+        (60, {}, None),
+        (200, {"concurrency": 1}, None),
+        (200, {"incoming": 2}, None),
+        (200, {"tcp": False}, None),
+        (200, {"sharing_tolerance": 0.01}, None),
     ],
 )
 def test_the_setting_is_suggested_for_many_transfers(
-    nodes: int, settings: dict[str, Any], is_suggested: bool
+    nodes: int, settings: dict[str, Any], transfers: str | None
 ) -> None:
     job = compose_star_job(nodes, **settings)
     notes = study_notes(Study(Experiment(name="test", arms=(job.arm,)), [job]), {})
     suggestions = [note for note in notes if note.startswith("network.sharing_tolerance")]
-    assert ["12,000 simultaneous" in note for note in suggestions] == [True] * is_suggested
+    assert [f" {transfers} simultaneous" in note for note in suggestions] == ([True] if transfers else [])
 
 
 def test_the_plan_and_the_log_mention_only_the_approximation() -> None:
