@@ -9,13 +9,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache, partial, reduce
 from itertools import product
-from math import prod
 from operator import add, truediv
 from typing import TYPE_CHECKING, TypeAlias
 
 from decentral.compiler.elementwise import Formula, identity, maximum
 from decentral.compiler.loops import Value
-from decentral.compiler.tensors import IMAGE_NDIM, Shape, Tensor, UnsupportedError, static_shape
+from decentral.compiler.tensors import IMAGE_NDIM, Shape, Tensor, UnsupportedError, numel, static_shape
 
 if TYPE_CHECKING:
     from decentral.compiler.program import Program
@@ -172,7 +171,7 @@ def _pad_and_dilate(
     if shape == x.shape:
         return x
     out = program.allocate(shape)
-    if set(steps) != {1} or prod(static_shape(shape[1:])) < _MIN_BORDER_FILL:
+    if set(steps) != {1} or program.max_size(numel(shape[1:])) < _MIN_BORDER_FILL:
         program.map(identity, fill_value, into=out)
     else:
         for axis, margin in enumerate(before, 2):

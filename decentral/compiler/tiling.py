@@ -32,6 +32,10 @@ _MIN_BLOCK_TERMS = 256
 """The fewest terms that a tile should add before it stores its sums."""
 _MIN_PACKED_READS = 8
 """How often a factor must be read for a packed copy to save time."""
+_MIN_LARGE_TILE_TERMS = 1 << 17
+"""The number of multiplications from which large tiles are worth the longer compile time."""
+_SMALL_TILE_FLOATS = 128
+"""The number of floats that a contraction with fewer multiplications may keep in registers."""
 _MIN_UNROLLED_TERMS = 1 << 22
 """The number of multiplications from which unrolling a loop is worth the longer compile time."""
 
@@ -142,6 +146,8 @@ def choose_tiling(
     def length(*axes: Axis) -> int:
         return prod(size if isinstance(size, int) else size.factor * max_batch_size for size, _ in axes)
 
+    if length(*axes) < _MIN_LARGE_TILE_TERMS:
+        registers = registers._replace(number=min(registers.number, _SMALL_TILE_FLOATS // registers.lanes))
     tiling = min(_list_tilings(axes, tensor_count, registers), key=lambda each: _estimate_cost(each, length))
     if length(*axes) >= _MIN_UNROLLED_TERMS:
         sums = tiling.width // tiling.vector_columns * tiling.height

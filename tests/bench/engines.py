@@ -28,6 +28,7 @@ from torch import nn
 
 from decentral.tasks.images import Cifar10, Digits, normalize
 from decentral.training.batches import DataSplit
+from decentral.training.engines.compiled import CompiledLearner
 from decentral.training.inspection.findings import Findings
 from decentral.training.interfaces import Sgd
 from decentral.training.torch_task import LoadedTorchTask
@@ -65,10 +66,14 @@ class ResidualBlock(nn.Module):
         return torch.relu(self.body(x) + self.shortcut(x))
 
 
+class GlobalAverage(nn.Module):
+    def forward(self, x):
+        return x.mean((2, 3))
+
+
 def build_resnet20():
     blocks = [ResidualBlock(*pair) for pair in pairwise([16] * 4 + [32] * 3 + [64] * 3)]
-    head = nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10)
-    return nn.Sequential(build_convolution(3, 16, 3), nn.ReLU(), *blocks, *head)
+    return nn.Sequential(build_convolution(3, 16, 3), nn.ReLU(), *blocks, GlobalAverage(), nn.Linear(64, 10))
 
 
 MODELS = {
@@ -165,7 +170,7 @@ def main():
         for batch in options.batches:
             task, samples = load_task(name)
             own = create_learner(task, batch)
-            if own._engine.name != "compiled":
+            if not isinstance(own, CompiledLearner):
                 sys.exit(f"{name} is not compiled on this machine")
             task.compiled = False
             others = [create_learner(task, batch, earlier[name, batch] if earlier else None, samples)]
@@ -173,7 +178,7 @@ def main():
             own_s, ratio = compare(([own], others), options.seconds)
             if earlier and own.x.tobytes() != others[0].x.tobytes():
                 sys.exit(f"{name} has other bits than in {options.against}")
-            print(f"{ratio:.2f} ({1e3 * own_s:.3g} ms)".rjust(19), end="", flush=True)
+            print(f"{ratio:.2f} ({1e3 * own_s:.2f} ms)".rjust(19), end="", flush=True)
         print()
 
 

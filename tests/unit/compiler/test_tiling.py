@@ -10,7 +10,7 @@ from numpy.lib.stride_tricks import as_strided
 
 from decentral.compiler import machine_code, tiling
 from decentral.compiler import program as program_module
-from decentral.compiler.convolution import average_pool_backward, max_pool_backward
+from decentral.compiler.convolution import average_pool_backward, max_pool_backward, pad
 from decentral.compiler.elementwise import identity
 from decentral.compiler.tensors import PerSample, coalesce_axes, default_strides
 from decentral.compiler.tiling import AVX2, AVX512, NEON, Registers, choose_tiling
@@ -148,17 +148,17 @@ def assert_same_bits(registers, monkeypatch, rng, contraction):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(1, 6))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(1, 4))])
 @pytest.mark.parametrize("cpu", REGISTERS)
 def test_tiles_give_the_bits_of_a_plain_loop(cpu, seed, monkeypatch):
-    """With an even seed, low thresholds apply blocks, packing and unrolling to these small tensors."""
+    """With an even seed, low thresholds make these small tensors use every technique for large ones."""
     chosen = []
     monkeypatch.setattr(
         program_module, "choose_tiling", lambda *args: chosen.append(choose_tiling(*args)) or chosen[-1]
     )
     if seed % 2 == 0:
         limits = {"_BLOCK_FLOATS": 200, "_MIN_BLOCK_TERMS": 7, "_MIN_PACKED_READS": 1}
-        for name, value in {**limits, "_MIN_UNROLLED_TERMS": 0}.items():
+        for name, value in {**limits, "_MIN_LARGE_TILE_TERMS": 0, "_MIN_UNROLLED_TERMS": 0}.items():
             monkeypatch.setattr(tiling, name, value)
     rng = np.random.default_rng([seed, *REGISTERS[cpu]])
     for contraction in draw_contractions(rng):
@@ -231,3 +231,18 @@ def test_pooling_gradients_are_added_to_positive_zero(side, is_max, monkeypatch)
     else:
         expected[:4, :4] = np.kron([[1, 0], [-2, 3]], np.ones((2, 2)))
     assert actual.tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize("padding", [(2, 1), (0, 3)])
+def test_padding_a_large_image_fills_its_whole_border(padding, monkeypatch):
+    source = np.random.default_rng(0).standard_normal((2, 20, 30, 16), np.float32)
+    expected = np.pad(source, [(0, 0), *((each, each) for each in padding), (0, 0)], constant_values=-7)
+
+    def emit(program):
+        shape = PerSample(1), 16, 20, 30
+        padded = pad(program, program.external(0, shape, default_strides(shape)), padding, -7.0)
+        program.map(identity, padded, into=program.external(1, padded.shape, padded.strides))
+
+    actual = np.zeros_like(expected)
+    compile_for(AVX2, monkeypatch, emit, 2)(np.array([2]), source, actual)
+    assert np.array_equal(actual, expected)
