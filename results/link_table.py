@@ -56,16 +56,16 @@ class LinkTable:
         """Return the links, sorted by arm, seed and sender. ``arms`` is the dtype of the column ``arm``."""
         senders = pd.DataFrame(self._senders, columns=["arm", "seed", "node", "count"])
         senders = senders.astype({"arm": arms, "seed": np.int64, "node": np.int64, "count": np.int64})
-        counts = senders.pop("count").to_numpy()
-        columns: dict[str, Any] = {name: senders[name].array.repeat(counts) for name in senders}
+        keys, counts = ["arm", "seed", "node"], senders["count"].to_numpy()
+        columns: dict[str, Any] = {name: senders[name].array.repeat(counts) for name in keys}
         for name, column in self._columns.items():
             if column:
                 self._pad(column)
             columns[name] = np.frombuffer(column, np.int64) if column else np.zeros(self._rows, np.int64)
         table = pd.DataFrame(columns, copy=False)
-        if senders.sort_values(list(senders), kind="stable").index.is_monotonic_increasing:
+        if senders.sort_values(keys, kind="stable").index.is_monotonic_increasing:
             return table
-        return table.sort_values(list(senders), kind="stable", ignore_index=True)
+        return table.sort_values(keys, kind="stable", ignore_index=True)
 
     def _pad(self, column: array[int]) -> None:
         """Append zeros to ``column`` until it has a value for every link so far."""

@@ -51,7 +51,7 @@ def draw_forever(number, kinds):
     os.write(1, b"drawing\\n")
     signal.pause()
 
-report._draw, report.core_count = draw_forever, lambda: 3
+report._draw, report.count_cores = draw_forever, lambda: 3
 report.write_report(sys.argv[1])
 """
 

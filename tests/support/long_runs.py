@@ -20,14 +20,15 @@ from tests.support.resumed_runs import read_reproducible_output
 from tests.support.waiting import have_all_exited, wait_for
 
 TIMEOUT_S = 200.0
+# Each trainer counts its own calls for hold_at, so the job needs many more rounds than that.
 _EXPERIMENT = """
 name = "long"
 nodes = 4
 seeds = [1]
 train = {{ lr = 0.05, batch = 1, local_steps = 1 }}
-run = {{ max_rounds = 40, test_after = 20 }}
+run = {{ max_rounds = 120, test_after = 60 }}
 checkpoint.every = 10
-data = {{ name = "tests.support.slow_task:Leisurely", brake = {brake}, hold_at = 35 }}
+data = {{ name = "tests.support.slow_task:Leisurely", brake = {brake}, hold_at = 15 }}
 [[arm]]
 name = "D-PSGD"
 algorithm = "dpsgd"
