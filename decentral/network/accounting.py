@@ -162,6 +162,6 @@ class Ledger(Stateful):
 def _to_rows(dense: list[int]) -> IntArray:
     """Convert n message counts followed by n byte counts to rows of (destination, messages, bytes)."""
     counts = np.array(dense, dtype=np.int64).reshape(2, -1)
-    used = counts.any(axis=0)
+    used = (counts[0] != 0) | (counts[1] != 0)
     used[0] |= not used.any()  # Counts that were all undone keep a row, so that they are saved as before.
     return np.column_stack((np.flatnonzero(used), counts[:, used].T))

@@ -418,7 +418,7 @@ class Node:
         None. Each call returns a new array.
         """
         if topology is None:
-            return (np.arange(self.n) != self.id).nonzero()[0]
+            return np.flatnonzero(np.arange(self.n) != self.id)
         return np.array(topology.targets(self.id, 0, 0))
 
     def keep(self, **first: Any) -> SimpleNamespace:

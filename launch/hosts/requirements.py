@@ -56,6 +56,8 @@ UNKNOWN_ROUNDS = 10_000
 REPORT_BYTES = 10 << 20
 AGENT_BYTES = 600 << 20
 NODE_BYTES = 20 << 20
+INLINE_NODE_BYTES = 40 << 10
+"""The memory of a node without a process of its own, apart from its models and messages."""
 CHECKPOINT_MODELS = 6
 """The estimated size of a node's checkpoint in models: its state, and its received and unsent messages."""
 DESCRIPTORS_PER_NODE = 3
@@ -70,7 +72,7 @@ def estimate_memory_bytes(job: JobSpec, nodes: int, node_bytes: int = NODE_BYTES
     supervises these nodes.
     """
     # Six models per node: the live model, the gradient, three snapshots in transit, and the observer's copy.
-    outline = job.world.outline
+    outline, node_bytes = job.world.outline, max(node_bytes, INLINE_NODE_BYTES)
     return AGENT_BYTES + outline.shared_bytes + nodes * (node_bytes + 6 * FLOAT_BYTES * outline.entries)
 
 
