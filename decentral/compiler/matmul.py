@@ -56,8 +56,8 @@ def _terms(kernel: Kernel, loops: list[tuple[Axis, Value | int]], unroll: int) -
     if isinstance(count, int):  # a remainder would make the code longer
         unroll = next(each for each in range(unroll, 0, -1) if count % each == 0)
     for start, length in kernel.chunks(count, (unroll,)):
-        for index in range(length):
-            yield advance(origin, axis, start + index)
+        for term in range(length):
+            yield advance(origin, axis, start + term)
 
 
 def _blocks(kernel: Kernel, axis: Axis, block: int | None) -> Iterator[tuple[Value | int, Value | int]]:
