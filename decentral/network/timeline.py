@@ -629,8 +629,8 @@ class ChangingLinks(Links):
                 self._interrupt_and_requeue(now_ns, flow, rules[sender])
                 may_start.add(sender)
         if self._now.network is not before.network:
-            self._set_limits()
             self._flows.update_limits(now_ns, self._now.network)
+            self._cache_network(self._now.network)
         for sender in sorted(may_start):
             if self._queues[sender]:
                 self._start_transfers(now_ns, sender)
