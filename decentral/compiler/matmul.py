@@ -88,6 +88,14 @@ def _vectors(tiling: Tiling, width: int) -> list[tuple[int, int]]:
     return [(column, min(step, width - column)) for column in range(0, width, step)]
 
 
+def _read_bias(kernel: Kernel, columns: Axis, offset: Value | int, width: int) -> Value:
+    """Load the bias of ``width`` columns as one vector. Unlike the factors, the bias can have any stride."""
+    stride = columns.strides[BIAS]
+    if stride in (0, 1):
+        return kernel.read_along(columns, BIAS, offset, width)
+    return concatenate([kernel.read(BIAS, offset + column * stride) for column in range(width)])
+
+
 def _emit_tile(
     kernel: Kernel,
     tiling: Tiling,
@@ -123,7 +131,7 @@ def _emit_tile(
     ]
     for each, row, column, lanes in cells:
         if len(kernel.dtypes) > BIAS:
-            each[row] = read(tile, BIAS, row, column, lanes)
+            each[row] = _read_bias(tile, columns, locate(BIAS, row, column), lanes)
         if resumes is not None:
             each[row] = resumes.select(read(tile, RESULT, row, column, lanes), each[row])
     for term in terms:
@@ -185,5 +193,5 @@ def _emit_dot_tile(kernel: Kernel, tiling: Tiling, corner: Offsets, width: int, 
     for row, partial in enumerate(totals):
         offsets, total = advance(corner, rows, row), partial + tail_sums[row]
         if len(kernel.dtypes) > BIAS:
-            total = total + kernel.read_along(columns, BIAS, offsets[BIAS], width)
+            total = total + _read_bias(kernel, columns, offsets[BIAS], width)
         kernel.write(total, RESULT, offsets[RESULT], width)

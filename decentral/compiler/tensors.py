@@ -284,9 +284,10 @@ class Kernel(Function):
 
         The tensor's stride along ``axis`` must be 1 or 0. With stride 0, one element is repeated.
         """
-        if axis.strides[tensor]:
-            return self.read(tensor, offset, width)
-        return self.read(tensor, offset).broadcast(width)
+        stride = axis.strides[tensor]
+        if stride not in (0, 1):
+            raise UnsupportedError(f"loading a vector from a tensor with the stride {stride}")
+        return self.read(tensor, offset, width) if stride else self.read(tensor, offset).broadcast(width)
 
     def chunks(
         self, size: Size | Value, widths: Sequence[int] = VECTOR_WIDTHS

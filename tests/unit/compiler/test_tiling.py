@@ -6,13 +6,22 @@ from itertools import product
 
 import numpy as np
 import pytest
+from llvmlite import ir
 from numpy.lib.stride_tricks import as_strided
 
 from decentral.compiler import machine_code, tiling
 from decentral.compiler import program as program_module
 from decentral.compiler.convolution import average_pool_backward, max_pool_backward, pad
 from decentral.compiler.elementwise import identity
-from decentral.compiler.tensors import PerSample, coalesce_axes, default_strides
+from decentral.compiler.loops import FLOAT
+from decentral.compiler.tensors import (
+    Axis,
+    Kernel,
+    PerSample,
+    UnsupportedError,
+    coalesce_axes,
+    default_strides,
+)
 from decentral.compiler.tiling import AVX2, AVX512, NEON, Registers, choose_tiling
 
 MAX_BATCH = 19
@@ -167,6 +176,18 @@ def test_tiles_give_the_bits_of_a_plain_loop(cpu, seed, monkeypatch):
         assert {each.dot_axis is None for each in chosen if each.block} == {True, False}
         assert any(len(each.packed) == 2 and each.block and each.unroll > 1 for each in chosen)
         assert any(each.columns.strides[0] > 1 for each in chosen)
+
+
+@pytest.mark.parametrize("weight_strides", [[1, 16], [10, 1]], ids=["dot products", "vectors"])
+def test_a_bias_can_have_any_stride(weight_strides, monkeypatch):
+    contraction = "bj,jk,k->bk", {"j": 16, "k": 10}, [[16, 1], weight_strides, [3]]
+    assert_same_bits(AVX2, monkeypatch, np.random.default_rng(0), contraction)
+
+
+def test_a_vector_is_not_loaded_from_strided_elements():
+    kernel = Kernel(ir.Module(), "strided", [FLOAT])
+    with pytest.raises(UnsupportedError, match="stride 2"):
+        kernel.read_along(Axis(8, (2,)), 0, 0, 8)
 
 
 @pytest.mark.parametrize("registers", REGISTERS.values(), ids=REGISTERS)
