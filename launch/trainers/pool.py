@@ -3,7 +3,7 @@
 The pool imports torch and loads each dataset once, so it can fork a new trainer process almost instantly. The
 pool also queues the nodes' requests and gives each one to the next idle trainer. If a trainer dies, the pool
 therefore knows which requests were affected. Of several requests to evaluate equal models on equal samples,
-only one reaches a trainer.
+only one reaches a trainer, unless the models are large.
 """
 
 from __future__ import annotations
@@ -71,6 +71,11 @@ MIN_BATCHED_IF_BUSY = 12
 """The smallest batch of models that a trainer starts while another trainer on the same device is busy.
 
 A smaller batch would cost almost as much time, so it is better to wait for more requests.
+"""
+MAX_COMPARED_BYTES = 4_000_000
+"""The size of the largest model for which the pool looks for equal evaluation requests.
+
+No trainer gets work while the pool hashes a model. For larger models, each trainer reuses its own results.
 """
 
 
@@ -209,7 +214,7 @@ class _Job:
         batch_key: the models of different jobs may be trained together if their jobs have the same key.
         devices: the devices on which the nodes are trained.
         survives_crash: whether the job continues if a trainer dies while working for this job.
-        evaluations: the replies to recent evaluation requests, or None if replies cannot be reused.
+        evaluations: the replies to recent evaluation requests, or None if the pool does not reuse replies.
         listener: the socket on which the job's nodes connect.
         error: if not empty, all further requests of the job fail with this message.
     """
@@ -338,7 +343,9 @@ class TrainerPool:
             batch_key=repr((training.task_key, training.sgd, type(learning.learner(0)))),
             devices=job_devices,
             survives_crash=training.run.on_node_failure == "continue",
-            evaluations=EvaluationCache() if learning.torch_model else None,
+            evaluations=EvaluationCache()
+            if learning.torch_model and learning.common.nbytes <= MAX_COMPARED_BYTES
+            else None,
         )
         loaded = JobLoaded(learning.measured_ns(), host_fingerprint, job_devices)
         step_settings = [get_step_settings(learning, node) for node in range(len(learning.rows))]
