@@ -25,13 +25,14 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
+from decentral.network.links import MAX_RECORDED_TRANSFERS
 from decentral.results import metrics, privacy, recorded, sweep_figure
 from decentral.results.compare import collect_final_metrics, compare_arms, rank_arms
 from decentral.results.distributions import SAMPLED_NODES, count_in_bins, draw_row_histogram, sample_nodes
 from decentral.results.labels import escape_mathtext, make_label, make_unique_labels
 from decentral.results.metrics import FAST, MIN_SEEDS_FOR_CI, SLOW, UNIFORM, UNLIMITED
 from decentral.results.quantities import MB, confidence_interval, format_metric_value
-from decentral.results.read import JOB, MAX_DETAILED_NODES, MAX_LOGGED_TRANSFERS, Run, read_class_counts
+from decentral.results.read import JOB, MAX_DETAILED_NODES, Run, read_class_counts
 from decentral.results.style import (
     GRAY,
     OFFLINE_BINS,
@@ -358,7 +359,7 @@ def _describe_logged_transfers(run: Run) -> str:
     """Return caption sentences on what the timeline leaves out, or "" unless the run has many nodes."""
     if not run.has_many_nodes:
         return ""
-    limit = f" The log holds only the first {MAX_LOGGED_TRANSFERS:,} transfers of a job."
+    limit = f" The log holds only the first {MAX_RECORDED_TRANSFERS:,} transfers of a job."
     return (
         " The nodes are chosen among those whose transfers were logged."
         f"{limit if run.network.transfers_until_s else ''}"

@@ -35,6 +35,7 @@ from decentral.files.event_log import SCHEMA_VERSION, read_json
 from decentral.files.integrity import find_damage
 from decentral.files.names import list_files
 from decentral.files.recorded_fields import ROUND_FIELDS
+from decentral.network.links import MAX_RECORDED_TRANSFERS
 from decentral.results.link_table import LinkTable
 
 Event: TypeAlias = dict[str, Any]
@@ -93,8 +94,6 @@ SERVER_PREFIX = "server."
 """The prefix of the fields that a job's server has recorded."""
 MAX_DETAILED_NODES = 500
 """The most nodes per job for which the report shows each node. Larger runs get distributions instead."""
-MAX_LOGGED_TRANSFERS = 20_000
-"""The number of transfers after which a job's network log records no more of them."""
 _BLOCK_BYTES, _BLOCK_ROWS, _PART_ROWS = 1 << 20, 100_000, 500_000
 """Limits on temporary memory: the text that is parsed at once, the table rows that are kept as Python
 objects, and the rows in one part of ``forward_fill_in_parts``."""
@@ -376,7 +375,7 @@ class Network:
             ``FIELDS["transfer"]``. ``tag`` is the round of the message.
         servers: one row per job that has a server, with the columns of ``uplinks``. With n nodes, the server
             has the number n. The other tables contain only what the nodes have sent.
-        transfers_until_s: for each job whose log reached ``MAX_LOGGED_TRANSFERS``, the time at which it did.
+        transfers_until_s: for each job whose log reached ``MAX_RECORDED_TRANSFERS``, when it did.
             ``transfers`` lacks the transfers that ended later.
     """
 
@@ -1038,7 +1037,7 @@ class _Reader:
         self._links.add(job.arm, job.seed, (event for event in events if event["event"] == "links"))
         ends_s = [event["end_s"] for event in events if event["event"] in ("transfer", "server_transfer")]
         self._transfer_counts[job.arm, job.seed] += len(ends_s)
-        if ends_s and self._transfer_counts[job.arm, job.seed] >= MAX_LOGGED_TRANSFERS:
+        if ends_s and self._transfer_counts[job.arm, job.seed] >= MAX_RECORDED_TRANSFERS:
             self.transfers_until_s[job.arm, job.seed] = max(ends_s)
 
     def _add(self, job: Job, kind: str, events: Sequence[Event], **log_names: str) -> None:

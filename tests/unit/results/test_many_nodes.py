@@ -14,7 +14,6 @@ import pytest
 from matplotlib.figure import Figure
 from matplotlib.patches import StepPatch
 
-from decentral.network.links import MAX_RECORDED_TRANSFERS
 from decentral.results import figures, metrics, read, recorded
 from decentral.results.distributions import BINS, count_in_bins, sample_nodes
 from decentral.results.link_table import LinkTable
@@ -127,12 +126,11 @@ def test_the_timeline_shows_logged_nodes_and_marks_the_end_of_the_log(run: Run) 
 
 
 def test_a_full_transfer_log_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert read.MAX_LOGGED_TRANSFERS == MAX_RECORDED_TRANSFERS
     folder = replace(SMALL, arms=(ARM,), seeds=(1,)).write(tmp_path)
     events = map(json.loads, (folder / "arm-0/seed-1/network.jsonl").read_text().splitlines())
     ends_s = [event["end_s"] for event in events if event["event"] == "transfer"]
     for limit, expected in ((len(ends_s) + 1, {}), (len(ends_s), {("divshare", 1): max(ends_s)})):
-        monkeypatch.setattr(read, "MAX_LOGGED_TRANSFERS", limit)
+        monkeypatch.setattr(read, "MAX_RECORDED_TRANSFERS", limit)
         assert read_run(folder).network.transfers_until_s == expected
 
 
