@@ -104,7 +104,7 @@ class LinkPrices(Stateful):
                 else:  # the transfer still ends at this instant
                     flow.rate = rate
         # Add the rates up again, because subtracting an unlimited rate would leave a large rounding error.
-        self._traffic = [math.fsum(flow.rate for flow, _ in users.values()) for users in self._users]
+        self._traffic = [self._sum_rates(link) for link in range(len(self._users))]
         for node in range(model.n):
             self._check_node(node)
 
@@ -212,6 +212,10 @@ class LinkPrices(Stateful):
             self._traffic[link] = self._traffic[link] + rate if self._users[link] else 0.0
             self._check_node(link >> 1)
 
+    def _sum_rates(self, link: int) -> float:
+        """Return the sum of the rates of the transfers on ``link``, free of accumulated rounding errors."""
+        return math.fsum(flow.rate for flow, _ in self._users[link].values())
+
     def _check_node(self, node: int) -> None:
         """Note whether the uplink or the downlink of ``node`` needs a new price."""
         if self._needs_price(2 * node) or self._needs_price(2 * node + 1):
@@ -234,6 +238,11 @@ class LinkPrices(Stateful):
                 for link in 2 * node, 2 * node + 1:
                     if self._needs_price(link):
                         self._set_price(link, self._find_price(link))
+                        # Only rounding errors in the traffic can make the new price look wrong. No price
+                        # would remove them, so the loop would never end.
+                        if self._needs_price(link):
+                            for each in link, link ^ 1:
+                                self._traffic[each] = self._sum_rates(each)
 
     def _find_price(self, link: int) -> float:
         """Return the price at which ``link`` is fully used, or 0 if it is not fully used at any price.

@@ -257,3 +257,13 @@ def test_the_report_mentions_the_approximation(tmp_path: Path) -> None:
     arms = (SyntheticArm(name="a", settings={"network": links}),)
     run = read_run(SyntheticRun(arms=arms, seeds=(1,)).write(tmp_path / "run"))
     assert dict(list_emulation_facts(run))["bandwidth sharing"] == "approximate (tolerance 2 %)"
+
+
+def test_a_rounding_error_in_the_traffic_does_not_keep_the_correction_running() -> None:
+    prices = LinkPrices(network(3, up=MBPS, down=MBPS, tcp=True, contention="both"), 0.02)
+    flows = [Flow(0, make_message_info(j, 1, j), j, 0, 1e6) for j in (1, 2)]
+    for flow in flows:
+        prices.add(0, flow)
+    prices._traffic[0] += 2e6
+    assert prices.pop() is None
+    assert [flow.rate for flow in flows] == pytest.approx([5e5, 5e5], rel=0.02)
