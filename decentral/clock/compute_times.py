@@ -99,7 +99,8 @@ def fast_rate_bps(model: NetworkModel) -> float:
 
     # A closed formula would round differently and change the compute times of existing experiments.
     step = max(2, _BLOCK_PAIRS // model.n)
-    fastest = min(sum_fastest(slice(first, first + step)) for first in range(0, model.n, step))
+    # A block has at least two rows, because NumPy may add a single row in another order.
+    fastest = min(sum_fastest(slice(min(i, model.n - 2), i + step)) for i in range(0, model.n, step))
     mean_seconds_per_bit = fastest / (model.n - 1)
     return 1 / mean_seconds_per_bit if mean_seconds_per_bit > 0 else float("inf")
 

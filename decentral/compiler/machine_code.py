@@ -120,9 +120,22 @@ def compile_function(function: Function, folder: Path | None) -> Callable[..., N
     Raises:
         OSError: the system forbids executable memory.
     """
+    prototype = CFUNCTYPE(
+        None, *[c_void_p if each.type == POINTER else c_int64 for each in function.arguments]
+    )
+    return compile_text(str(function.module), function.llvm_function.name, prototype, folder)
+
+
+def compile_text(text: str, name: str, prototype: Any, folder: Path | None) -> Callable[..., Any]:
+    """Compile the LLVM code ``text``, and return its function ``name`` with the ctypes ``prototype``.
+
+    The machine code is cached in ``folder``, unless it is None.
+
+    Raises:
+        OSError: the system forbids executable memory.
+    """
     llvm.check_jit_execution()
     machine, cpu_description = _create_target_machine()
-    text = str(function.module)
     key = "\n".join([text, cpu_description, llvmlite.__version__, _hash_sources(Path(__file__).parent)])
     path = folder and folder / f"{sha256(key.encode()).hexdigest()[:32]}.o"
     code = None if path is None else load_entry(path)
@@ -131,10 +144,7 @@ def compile_function(function: Function, folder: Path | None) -> Callable[..., N
         if path is not None:
             store_entry(path, code)
     engine = _link(code)
-    prototype = CFUNCTYPE(
-        None, *[c_void_p if each.type == POINTER else c_int64 for each in function.arguments]
-    )
-    call = prototype(engine.get_function_address(function.llvm_function.name))
+    call: Callable[..., Any] = prototype(engine.get_function_address(name))
     vars(call)["engine"] = engine  # The machine code is freed together with its engine.
     return call
 

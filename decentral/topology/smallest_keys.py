@@ -16,7 +16,9 @@ import numpy as np
 from decentral import IntArray
 
 MIN_COMPILED_COLUMNS = 2000
-"""With shorter rows, the time that machine code saves would not pay for loading LLVM."""
+"""With shorter rows, the time that machine code saves is too small to matter."""
+KEYS_BEFORE_COMPILING = 10**7
+"""A process loads LLVM only after it has drawn this many keys, which takes about as long as the loading."""
 _SPARE_CANDIDATES = 24
 """A row is expected to have this many candidates plus twice the number that it needs."""
 
@@ -25,13 +27,18 @@ _MULTIPLIERS = 0xD2E7470EE14C6C93, 0xCA5A826395121157
 _KEY_STEPS = 0x9E3779B97F4A7C15, 0xBB67AE8584CAA73B
 _ROUNDS, _BLOCK_WORDS = 10, 4
 
+_keys_in_process = 0
+
 
 def find_smallest_keys(rng: np.random.Generator, rows: int, columns: int, count: int) -> IntArray:
     """Draw ``rng.random((rows, columns))``, and return the columns of each row's ``count`` smallest numbers.
 
     The result has the shape (rows, count), and each row is sorted.
     """
-    smallest = _find_compiled(rng, rows, columns, count) if columns >= MIN_COMPILED_COLUMNS else None
+    global _keys_in_process  # noqa: PLW0603
+    _keys_in_process += rows * columns
+    is_worth_compiling = columns >= MIN_COMPILED_COLUMNS and _keys_in_process > KEYS_BEFORE_COMPILING
+    smallest = _find_compiled(rng, rows, columns, count) if is_worth_compiling else None
     if smallest is None:
         smallest = np.argpartition(rng.random((rows, columns)), count - 1, axis=1)[:, :count]
     return np.sort(smallest, axis=1)  # The output order of argpartition depends on the processor.
@@ -52,7 +59,7 @@ def _find_compiled(rng: np.random.Generator, rows: int, columns: int, count: int
     blocks, rest = divmod(rows * columns, _BLOCK_WORDS)
     bound, limit = 2**64 * candidates // columns, 3 * rows * candidates
     found = np.empty((limit + _BLOCK_WORDS, 2), dtype=np.uint64)
-    found = found[: compiled[0](*state["state"]["key"].tolist(), blocks + 1, bound, limit, found.ctypes.data)]
+    found = found[: compiled(*state["state"]["key"].tolist(), blocks + 1, bound, limit, found.ctypes.data)]
     row, column = np.divmod(found[:, 0].astype(np.int64), columns)
     starts = np.searchsorted(row, np.arange(rows + 1))
     if len(found) >= limit or (starts[1:] - starts[:-1]).min() < count:
@@ -64,25 +71,15 @@ def _find_compiled(rng: np.random.Generator, rows: int, columns: int, count: int
 
 
 @cache
-def _compile() -> tuple[Callable[..., int], object] | None:
-    """Return the function of ``_write_ir`` and the owner of its code, or None if LLVM cannot run here."""
+def _compile() -> Callable[..., int] | None:
+    """Return the function of ``_write_ir`` as machine code, or None if LLVM cannot run here."""
+    prototype = CFUNCTYPE(c_int64, c_uint64, c_uint64, c_int64, c_uint64, c_int64, c_void_p)
     try:
-        import llvmlite.binding as llvm
+        from decentral.compiler.machine_code import compile_text  # imported late, because it loads LLVM
 
-        llvm.check_jit_execution()
+        return compile_text(_write_ir(), "find_small", prototype, None)
     except OSError:  # LLVM's library cannot be loaded, or the system forbids executable memory
         return None
-    llvm.initialize_native_target()
-    llvm.initialize_native_asmprinter()
-    machine = llvm.Target.from_default_triple().create_target_machine(
-        cpu=llvm.get_host_cpu_name(), features=llvm.get_host_cpu_features().flatten(), opt=2, jit=True
-    )
-    module = llvm.parse_assembly(_write_ir())
-    module.triple = llvm.get_process_triple()
-    engine = llvm.create_mcjit_compiler(module, machine)
-    engine.finalize_object()
-    prototype = CFUNCTYPE(c_int64, c_uint64, c_uint64, c_int64, c_uint64, c_int64, c_void_p)
-    return prototype(engine.get_function_address("find_small")), engine
 
 
 def _write_ir() -> str:

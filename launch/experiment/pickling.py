@@ -18,6 +18,7 @@ import numpy as np
 from decentral import AnyArray
 from decentral.errors import ConfigError
 from decentral.launch.experiment.registry import RECIPE_ATTRIBUTE, custom_class_names, import_custom_class
+from decentral.network.model import without_repeats
 
 
 def serialize(value: object, files: Collection[str] = ()) -> bytes:
@@ -78,7 +79,7 @@ class _PortablePickler(pickle.Pickler):
         if type(value) is not np.ndarray or value.dtype.hasobject or value.dtype.names:
             return NotImplemented
         # A broadcast array repeats its values along axes with stride 0, so store those values only once.
-        compact = value[tuple(slice(None if stride else 1) for stride in value.strides)]
+        compact = without_repeats(value)
         if not compact.flags.c_contiguous:
             return NotImplemented
         return _rebuild_array, (compact.tobytes(), value.dtype.str, compact.shape, value.shape)

@@ -8,8 +8,10 @@ from math import inf, prod
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import ConfigError, format_problem
 from decentral.launch.experiment.limits import MAX_ROUNDS, MAX_TIMER_EVENTS
+from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
+from decentral.launch.plan.traffic import estimate_traffic, has_irregular_traffic
 from decentral.memory_limit import check_memory
 from decentral.mixing import Fragmenter
 from decentral.topology.graphs import Topology
@@ -18,21 +20,29 @@ from decentral.training.interfaces import Outline
 # Low estimates of the memory that planning takes.
 _BYTES_PER_NODE_PAIR = 32
 _BYTES_PER_GRAPH_EDGE = 16
+_BYTES_PER_MESSAGE = 200
 _BYTES_PER_PARAMETER = 16
 _MIN_DRAWN_EDGES = 1024
 """Small dynamic graphs are drawn for many rounds at once."""
 _UNIFORM_NETWORKS = ("ideal", "star", "real")
 """The networks that store no value for each pair of nodes."""
+_ALL_TO_ALL_ALGORITHMS = ("diloco", "localsgd", "morph")
 
 
 def check_nodes(arm: Arm) -> None:
-    """Raise ConfigError if the arm needs n-by-n matrices of links, and they would not fit in memory."""
+    """Raise ConfigError if the arm needs data for all pairs of nodes, and that would not fit in memory."""
     if arm.network.name not in _UNIFORM_NETWORKS:
         alternative = 'the network "star"'
     elif arm.timeline or arm.mobility:
         alternative = "no timeline and no mobility"
     elif arm.algorithm.settings.get("server_latency_ms") is not None:
         alternative = "the default algorithm.server_latency_ms"
+    elif arm.topology is not None and arm.topology.name in ("complete", "bipartite"):
+        alternative = 'a sparse topology such as "regular"'
+    elif arm.run.merge_at_end:
+        alternative = "run.merge_at_end = false"
+    elif arm.algorithm.name in _ALL_TO_ALL_ALGORITHMS or custom_module_name(arm.algorithm.name):
+        alternative = "a built-in algorithm that sends to few nodes"
     else:
         return
     needed_bytes, advice = _BYTES_PER_NODE_PAIR * arm.nodes**2, f"use fewer nodes, or {alternative}"
@@ -51,6 +61,18 @@ def check_graphs(arm: Arm, topology: Topology | None, fragmenter: Fragmenter, mo
     key, value = ("fragments.count", graphs) if graphs > degree else ("topology.degree", degree)
     advice = "use fewer fragments, a smaller degree or fewer nodes"
     check_memory(key, value, "the random graphs", _BYTES_PER_GRAPH_EDGE * graphs * edges, advice)
+
+
+def check_messages(job: JobSpec) -> None:
+    """Raise ConfigError if the messages of one round would not fit in memory.
+
+    Traffic that would have to be measured is not checked, because the measurement needs that memory itself.
+    """
+    if has_irregular_traffic(job.arm) or (traffic := estimate_traffic(job)) is None:
+        return
+    count = round(job.arm.nodes * traffic.messages)
+    description, advice = f"the {count:,} messages of a round", "use fewer nodes, recipients or fragments"
+    check_memory("nodes", job.arm.nodes, description, _BYTES_PER_MESSAGE * count, advice)
 
 
 def check_model(job: JobSpec) -> None:

@@ -28,7 +28,7 @@ from decentral.launch.plan.problems import (
     translate_user_errors,
 )
 from decentral.launch.plan.shared_compute import share_compute_times
-from decentral.launch.plan.size_checks import check_duration, check_model
+from decentral.launch.plan.size_checks import check_duration, check_messages, check_model
 from decentral.launch.plan.traffic import SAMPLED_FRAGMENTS, SAMPLED_NODES, estimate_traffic
 from decentral.launch.run_folder.input_files import read_input_files
 from decentral.training.interfaces import PartlyExchanged
@@ -249,6 +249,8 @@ def _add_arm_jobs(arm: Arm, experiment: Experiment, cache: SharedCache, all_jobs
         collect_problems(data_problems, partial(check_model, first))
     problems += [registry.prefix_problem("data", text) for text in data_problems]
     collect_problems(problems, partial(check_duration, first))
+    if not problems:
+        collect_problems(problems, partial(check_messages, first))
     collect_problems(problems, partial(_check_training, first))
     if experiment.target is not None and not first.training.untrained:
         problems += _find_target_problems(experiment.target, first.world.outline.metric.name)

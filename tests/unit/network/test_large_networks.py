@@ -114,6 +114,16 @@ def test_the_fast_rate_is_rounded_like_a_sum_over_the_full_matrix(n: int) -> Non
     assert fast_rate_bps(model) == 1 / (seconds_per_bit.sum(axis=1).min() / (n - 1))
 
 
+def test_the_fast_rate_keeps_its_rounding_if_the_fastest_node_is_left_over() -> None:
+    n = 1141  # one more than a multiple of the block size
+    pair_bps = np.asfortranarray(np.random.default_rng(0).uniform(1e6, 2e6, (n, n)))
+    pair_bps[-1] *= 2
+    model = replace(Star().build(n, Seeds(1)), pair_bps=pair_bps)
+    seconds_per_bit = 1 / np.minimum(np.broadcast_to(model.uplink_bps[:, None], (n, n)), pair_bps)
+    np.fill_diagonal(seconds_per_bit, 0.0)
+    assert fast_rate_bps(model) == 1 / (seconds_per_bit.sum(axis=1).min() / (n - 1))
+
+
 @pytest.mark.parametrize(
     "settings",
     [

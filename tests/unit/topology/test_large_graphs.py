@@ -15,6 +15,11 @@ from decentral.topology import smallest_keys
 from decentral.topology.graphs import draw_recipients, draw_round, fixed_neighbors, random_recipients
 
 
+@pytest.fixture(autouse=True)
+def _compile_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(smallest_keys, "KEYS_BEFORE_COMPILING", 0)
+
+
 def draw_plainly(rng: np.random.Generator, peers: IntArray, fragments: int, count: int) -> IntArray:
     return peers[np.sort(np.argsort(rng.random((fragments, peers.size)), axis=1)[:, :count], axis=1)]
 
@@ -43,6 +48,16 @@ def test_numpy_draws_what_machine_code_cannot(case: str, monkeypatch: pytest.Mon
     peers, count = np.arange(3000), 3000 if case == "many recipients" else 6
     drawn = draw_recipients(fast, peers, fragments=10, count=count)
     np.testing.assert_array_equal(drawn, draw_plainly(plain, peers, 10, count))
+
+
+def test_a_process_that_draws_little_does_not_compile(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[None] = []
+    monkeypatch.setattr(smallest_keys, "_compile", lambda: calls.append(None))
+    monkeypatch.setattr(smallest_keys, "_keys_in_process", 0)
+    monkeypatch.setattr(smallest_keys, "KEYS_BEFORE_COMPILING", 6000)
+    for expected in (0, 0, 1):
+        draw_recipients(Seeds(1).rng("x"), np.arange(3000), fragments=1, count=6)
+        assert len(calls) == expected
 
 
 def test_sorted_edges_give_the_senders_of_every_node() -> None:
