@@ -160,9 +160,10 @@ def test_stepping_in_a_terminal_stays_in_the_node_and_keeps_the_results(folder: 
         output = terminal.type()
         assert "jobs run one at a time, because of a breakpoint (mine.py, line 16)" in output
         assert "-> " in output
-        assert terminal.is_quiet()
         node = re.search(r"at (\d) 1", terminal.type("print('at', node.id, k)\n"))
         assert node is not None
+        # Python misses a Ctrl-C that arrives after it has printed the prompt, but before it waits for a key.
+        assert terminal.is_quiet()
         assert "KeyboardInterrupt" in terminal.type("\x03")
         for _ in range(
             7 + (sys.version_info >= (3, 13))

@@ -21,7 +21,7 @@ from decentral.node.all_reduce import mean_of_all
 from tests.support.asynchronous_arms import read_message_totals
 from tests.support.fleets import make_loopback_hosts
 from tests.support.harness import Result, make_algorithm_arm, run, run_for_outcome
-from tests.support.payloads import EXPECTED, TOTAL_BYTES
+from tests.support.payloads import EXPECTED, PAYLOADS, TOTAL_BYTES
 from tests.support.resumed_runs import assert_resume_is_identical
 
 NODES, ROUNDS = 3, 3
@@ -40,11 +40,13 @@ def make_arm(name: str, **tables: Any) -> Arm:
     )
 
 
-def assert_intact(result: Result, folder: Path) -> None:
+def assert_intact(result: Result, folder: Path, *, real_network: bool = False) -> None:
     assert result.column("round", "payloads") == [["", EXPECTED, EXPECTED]] * NODES
-    assert [each["delivered_bytes"] for each in read_message_totals(folder).values()] == [
-        ROUNDS * TOTAL_BYTES
-    ] * NODES
+    totals = read_message_totals(folder).values()
+    assert [each["made_bytes"] for each in totals] == [ROUNDS * TOTAL_BYTES] * NODES
+    # On the real network, the job can end before a node has the acknowledgment of its last message.
+    missing_bytes = {0, PAYLOADS[-1][1]} if real_network else {0}
+    assert {each["made_bytes"] - each["delivered_bytes"] for each in totals} <= missing_bytes
 
 
 @pytest.mark.slow
@@ -60,7 +62,8 @@ def test_payloads_arrive_intact_inline(name: str, tmp_path: Path) -> None:
 def test_payloads_arrive_intact_between_processes(name: str, route: str, tmp_path: Path) -> None:
     hosts, tables = ROUTES[route]
     with closing(ClusterExecutor(make_loopback_hosts(hosts), LocalStarter())) as executor:
-        assert_intact(run(make_arm(name, **tables), tmp_path, executor=executor), tmp_path)
+        result = run(make_arm(name, **tables), tmp_path, executor=executor)
+    assert_intact(result, tmp_path, real_network=route == "real network")
 
 
 @pytest.mark.slow

@@ -90,7 +90,7 @@ assert train(**settings) == train([1], **settings) + train([2], **settings)
 """
     output = run_script(tmp_path, START + TASK.replace("SEED", "0") + ALGORITHM + code)
     assert output.count("the script runs") == 1
-    assert output.count("shrinks by 0.5 in a worker") == 2 * 3
+    assert output.count("shrinks by 0.5 in a worker") == 4 * 3  # 4 jobs with 3 nodes each
     assert "one at a time" not in output
 
 
