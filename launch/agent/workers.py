@@ -56,6 +56,7 @@ class WorkerGroup:
         self._stalls = StallDetector()
         self._next_stall_check_ms = 0
         self._cpu_s = 0.0
+        self._is_computing = False
 
     def __len__(self) -> int:
         """Return the number of workers that have not exited."""
@@ -113,12 +114,13 @@ class WorkerGroup:
         if self._kill_at_ms is None and now_ms() >= self._next_stall_check_ms:
             self._next_stall_check_ms = now_ms() + int(STALL_CHECK_INTERVAL_S * 1000)
             self.progress_table.record_check()
-            cpu_s = 0.0
+            cpu_s, self._is_computing = 0.0, False
             for number, child in self._children.items():
                 cpu_s += self._check_for_stall(child.pid, number, self.progress_table.round(number))
             for pid in self._trainer_pids():
                 cpu_s += self._check_for_stall(pid)
-            if cpu_s > self._cpu_s + BUSY_CORE_FRACTION * STALL_CHECK_INTERVAL_S:
+            # On an overloaded machine, a process can have work to do and still get almost no CPU time.
+            if self._is_computing or cpu_s > self._cpu_s + BUSY_CORE_FRACTION * STALL_CHECK_INTERVAL_S:
                 self._report(protocol.HostBusy())
             self._cpu_s = cpu_s
 
@@ -147,6 +149,7 @@ class WorkerGroup:
         change = self._stalls.update(pid, status, round_, now_ms() / 1000)
         if change is not None:
             self._report(protocol.Stalled(worker, pid, *change))
+        self._is_computing |= self._stalls.is_computing(pid)
         return status.cpu_s
 
     def _forward_messages(self, number: int) -> None:

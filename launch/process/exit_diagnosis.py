@@ -130,8 +130,11 @@ STOPPED_AFTER_S = 2.0
 BLOCKED_AFTER_S = 10.0
 """How long a process must be blocked before it is reported. A healthy disk can block for a few seconds."""
 
-_STATES = {b"S": "sleeping", b"D": "disk-sleep", b"T": "stopped", b"t": "tracing-stop"}
-"""The states in which a process is not running, by their letter in /proc/PID/stat."""
+COMPUTING_AFTER_CHECKS = 3
+"""In how many successive checks a process must want a CPU to count as computing, even if it gets none."""
+
+_STATES = {b"R": "running", b"S": "sleeping", b"D": "disk-sleep", b"T": "stopped", b"t": "tracing-stop"}
+"""The states of a process, by their letter in /proc/PID/stat. A running process may be waiting for a CPU."""
 _BLOCKING = ("pipe_", "wait_for_partner", "fuse_", "request_wait_answer", "nfs", "rpc_", "locks_", "flock")
 """Name fragments of the kernel functions in which a healthy node does not sleep.
 
@@ -181,6 +184,7 @@ class _ProcessHistory:
     round: int
     since_s: float | None = None
     reported: bool = False
+    running_checks: int = 0
 
 
 class StallDetector:
@@ -201,6 +205,7 @@ class StallDetector:
         history = self._workers.setdefault(worker, _ProcessHistory(status.cpu_s, round_))
         progressed = (history.cpu_s, history.round) != (status.cpu_s, round_)
         history.cpu_s, history.round = status.cpu_s, round_
+        history.running_checks = history.running_checks + 1 if status.state == "running" else 0
         description = _describe_stall(status)
         if description is None or (progressed and not _is_stopped(status)):
             was_reported, history.since_s, history.reported = history.reported, None, False
@@ -211,6 +216,10 @@ class StallDetector:
             return None
         history.reported = True
         return StallChange(description, duration_s)
+
+    def is_computing(self, worker: int) -> bool:
+        """Return whether the latest snapshots show a process that is computing or waiting for a CPU."""
+        return self._workers[worker].running_checks >= COMPUTING_AFTER_CHECKS
 
 
 def _is_stopped(status: ProcessStatus) -> bool:

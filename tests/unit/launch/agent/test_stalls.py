@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from decentral.launch.agent import workers
 from decentral.launch.process.exit_diagnosis import (
     BLOCKED_AFTER_S,
     STOPPED_AFTER_S,
@@ -17,6 +18,7 @@ from decentral.launch.process.exit_diagnosis import (
     StallDetector,
     read_process_status,
 )
+from decentral.launch.protocol import HostBusy
 
 
 def repeat_snapshot(
@@ -72,6 +74,25 @@ def test_stalls_are_reported_at_the_expected_times(
     stalls = StallDetector()
     changes = [(now_s, stalls.update(3, snapshot, round_, now_s)) for now_s, snapshot, round_ in observations]
     assert [(now_s, change.description) for now_s, change in changes if change is not None] == expected
+
+
+def test_a_host_is_busy_while_a_process_keeps_waiting_for_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process gets no CPU time at all. A process that only wakes up briefly does not count."""
+    running, asleep = ProcessStatus("running", 0, ""), ProcessStatus("sleeping", 0, "do_poll")
+    reports, busy_s = [], []
+    group = workers.WorkerGroup(None, reports.append, 1, trainer_pids=lambda: [123])
+    for now_s, snapshot in enumerate([running, asleep, running, running, running, running, asleep]):
+        monkeypatch.setattr(workers, "now_ms", lambda now_s=now_s: 1000 * now_s)
+        monkeypatch.setattr(workers, "read_process_status", lambda _, snapshot=snapshot: snapshot)
+        group.poll()
+        busy_s += [now_s] * len(reports)
+        assert all(isinstance(report, HostBusy) for report in reports)
+        reports.clear()
+    assert busy_s == [4, 5]
+
+
+def test_snapshot_of_this_process_says_that_it_is_running() -> None:
+    assert read_process_status(os.getpid()).state == "running"
 
 
 def test_snapshot_detects_a_stopped_process(tmp_path: Path) -> None:
