@@ -10,16 +10,18 @@ from datetime import UTC, datetime
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
+from statistics import fmean
 
 from decentral.errors import Interrupted, PreflightError, RunFailed
 from decentral.files.atomic_write import make_write_error, sync_path
 from decentral.files.integrity import check_job, sync_job
 from decentral.launch.executors.executor import Executor
-from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.requirements import check_writable
+from decentral.launch.plan.durations import estimate_rounds
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress
+from decentral.launch.progress.job_length import JobLength
 from decentral.launch.reuse import recheck_identity
 from decentral.launch.run_folder.checkpoints import Checkpoint, find_latest_checkpoint
 from decentral.launch.run_folder.folder import LOCK_FILE, FolderLock, JobFolder
@@ -46,7 +48,8 @@ class JobScheduler:
     ) -> None:
         self._jobs, self._waiting = jobs, deque(jobs)
         self._manifest, self._executor, self._display, self._cores = manifest, executor, display, cores
-        self._max_rounds = {job.arm.name: _expected_rounds(job) for job in jobs}
+        specs = {job.arm.name: job.spec for job in jobs}
+        self._lengths = {name: _describe_length(spec) for name, spec in specs.items()}
         self._start_times_s: dict[int, float] = {}
         self._retried: set[int] = set()
         self._ended: list[tuple[Job, Outcome]] = []
@@ -63,12 +66,9 @@ class JobScheduler:
         if self._jobs:
             sizes = [job.arm.nodes for job in self._jobs]
             display.jobs_may_stop = any(job.arm.run.stop_at_target for job in self._jobs)
-            display.arms_without_round_limit = {
-                job.arm.name for job in self._jobs if self._max_rounds[job.arm.name] != job.arm.run.max_rounds
-            }
-            display.announce_jobs(
-                [(job.arm.name, job.seed) for job in self._jobs], sizes, max(self._max_rounds.values())
-            )
+            display.lengths = self._lengths
+            rounds = max(length.rounds for length in self._lengths.values())
+            display.announce_jobs([(job.arm.name, job.seed) for job in self._jobs], sizes, rounds)
         try:
             while (self._waiting and not interruption.count) or running:
                 while self._waiting and len(running) < self._max_concurrent and not interruption.count:
@@ -113,7 +113,7 @@ class JobScheduler:
     def _start_job(self, job: Job, interruption: Interruption) -> None:
         self._start_times_s[job.number] = time.monotonic()
         metric, excluded_nodes = job.spec.world.outline.metric.name, job.spec.world.adversaries
-        details = job.arm.name, job.seed, job.arm.nodes, self._max_rounds[job.arm.name], metric
+        details = job.arm.name, job.seed, job.arm.nodes, self._lengths[job.arm.name].rounds, metric
         self._display.job_started(*details, excluded_nodes=excluded_nodes)
         if job.number in self._retried:
             try:
@@ -144,7 +144,6 @@ class JobScheduler:
             outcome = _verify_and_sync(job, outcome)
         message = outcome.cause or ""
         if outcome.state == "done" and _was_stopped_at_target(job):
-            display.job_stopped_at_target(job.arm.name, job.seed)
             message = message or "stopped at the target"
         display.job_ended(job.arm.name, job.seed, outcome.state, message)
         self._ended.append((job, outcome))
@@ -173,6 +172,13 @@ class JobScheduler:
         self._unwritten = []
         self._manifest.write()
         self._next_write_s = time.monotonic() + _WRITE_PAUSE_FACTOR * (time.process_time() - start_s)
+
+
+def _describe_length(job: JobSpec) -> JobLength:
+    """Return what is known about the length of ``job`` before it starts."""
+    train, run = job.arm.train, job.arm.run
+    steps = fmean(train.local_steps_of(node) or 1 for node in range(job.arm.nodes))
+    return JobLength(estimate_rounds(job), run.max_rounds, run.time_limit_s, steps)
 
 
 def _was_stopped_at_target(job: Job) -> bool:
@@ -309,12 +315,3 @@ def _move_files_aside(folder: JobFolder) -> Path | None:
     except OSError as error:
         raise make_write_error(backup, error) from error
     return backup
-
-
-def _expected_rounds(job: Job) -> int:
-    """Return the number of rounds at which the display counts ``job`` as complete, or 0 if it is unknown.
-
-    A custom algorithm decides how much it computes per round, so a time limit says nothing about its rounds.
-    """
-    is_custom = custom_module_name(job.arm.algorithm.name) is not None
-    return (job.arm.run.max_rounds or 0) if is_custom else job.spec.round_bound

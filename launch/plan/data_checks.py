@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from decentral import INFINITE_NS, NS_PER_S, AnyArray, IntArray
+from decentral import INFINITE_NS, NS_PER_S
 from decentral.breakpoints import run_trial, skip_breakpoints
 from decentral.errors import (
     ConfigError,
@@ -35,6 +35,7 @@ from decentral.launch.experiment.run import JobSpec, TrainingSpec
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.requirements import format_bytes
 from decentral.launch.plan.compose import SharedCache
+from decentral.launch.plan.durations import estimate_round_s, sample_links, send_times_s, slowest_send_time_s
 from decentral.launch.plan.equivalent_arms import equivalent_arm_notes
 from decentral.launch.plan.executor_choice import HOW_TO_GET_LINUX, NEEDS_LINUX
 from decentral.launch.plan.gradient_checks import describe_unused_optimizer, find_gradient_problems
@@ -56,7 +57,6 @@ from decentral.launch.trainers.local import load_learning, load_task
 from decentral.launch.trainers.sample_selection import partition_samples, select_evaluation_samples
 from decentral.launch.trainers.task_checks import check_membership_inference, check_poisoning
 from decentral.network import tcp
-from decentral.network.model import without_repeats
 from decentral.system import CAN_RUN_AGENT
 from decentral.training.interfaces import FLOAT_BYTES, LoadedTask
 from decentral.training.losses_and_metrics import UndefinedMetric
@@ -75,8 +75,6 @@ MAX_TIMELINE_CHANGES = 20
 """Maximum number of timeline changes at which the effect of TCP is estimated."""
 MANY_NODES, MANY_TRANSFERS = 1000, 10_000
 """With this many nodes or simultaneous TCP transfers, ``network.sharing_tolerance`` halves the CPU time."""
-MAX_ESTIMATED_PAIRS = 10**6
-"""With more pairs of nodes, sending times are estimated from a sample of the receivers."""
 TRIAL_ROUNDS = 2
 """Rounds in the trial of a custom algorithm. It takes two, so that the first messages have arrived."""
 _TOLERANCE = 1e-9
@@ -423,17 +421,7 @@ def _max_rounds_duration_s(job: JobSpec) -> float:
 
     The result is infinite if the job has no limit on rounds.
     """
-    arm, world = job.arm, job.world
-    if arm.run.max_rounds is None:
-        return inf
-    round_s = max(map(world.compute.nominal_duration_ns, range(arm.nodes))) / NS_PER_S
-    if arm.algorithm.name == "epidemic_timeout":
-        round_s += arm.algorithm.settings["timeout_s"]
-    if world.synchronous and (traffic := estimate_traffic(job)) and traffic.messages:
-        nbytes = traffic.models * world.outline.model_bytes / traffic.messages
-        latency_s = without_repeats(world.network.latency_ns).max() / NS_PER_S
-        round_s += _slowest_send_time_s(job, traffic.messages, nbytes) + latency_s
-    return arm.run.max_rounds * round_s
+    return inf if job.arm.run.max_rounds is None else job.arm.run.max_rounds * estimate_round_s(job)
 
 
 def _tcp_notes(jobs: Sequence[JobSpec]) -> Iterator[str]:
@@ -505,11 +493,11 @@ def _tcp_send_times_s(job: JobSpec) -> tuple[float, float] | None:
         return None
     nbytes = ceil(model.parameters * model.value_bytes / arm.fragments.count)
     wire_bytes = tcp.wire_bytes(nbytes)
-    bps, round_trip_ns = _sample_links(job)
+    bps, round_trip_ns = sample_links(job)
     pauses_ns = tcp.slow_start_ns(8 * wire_bytes, bps, round_trip_ns)
     pauses_ns += round_trip_ns  # the sender waits for the acknowledgment
-    plain_s = _slowest_send_time_s(job, traffic.messages, nbytes)
-    tcp_s = _slowest_send_time_s(job, traffic.messages, wire_bytes, pauses_ns)
+    plain_s = slowest_send_time_s(job, traffic.messages, nbytes)
+    tcp_s = slowest_send_time_s(job, traffic.messages, wire_bytes, pauses_ns)
     round_s = plain_s + job.world.compute.nominal_ns / NS_PER_S
     return (plain_s, tcp_s) if tcp_s - plain_s > 0.1 * round_s else None
 
@@ -567,10 +555,10 @@ def _window_limited_s(messages: float, nbytes: int, job: JobSpec) -> tuple[float
     default window makes a round at most 10 % longer.
     """
     wire_bytes = tcp.wire_bytes(nbytes)
-    bps, round_trip_ns = _sample_links(job)
+    bps, round_trip_ns = sample_links(job)
     waits_ns = tcp.window_wait_ns(nbytes, tcp.LINUX_WINDOW_BYTES, bps, round_trip_ns)
-    unlimited_s = _send_times_s(job, messages, wire_bytes, round_trip_ns)
-    limited_s = _send_times_s(job, messages, wire_bytes, round_trip_ns + waits_ns)
+    unlimited_s = send_times_s(job, messages, wire_bytes, round_trip_ns)
+    limited_s = send_times_s(job, messages, wire_bytes, round_trip_ns + waits_ns)
     if job.world.synchronous:  # All nodes wait for the slowest one.
         before_s, after_s = float(unlimited_s.max()), float(limited_s.max())
     else:
@@ -578,45 +566,6 @@ def _window_limited_s(messages: float, nbytes: int, job: JobSpec) -> tuple[float
         before_s, after_s = float(unlimited_s[node]), float(limited_s[node])
     round_s = before_s + job.world.compute.nominal_ns / NS_PER_S
     return (before_s, after_s) if after_s - before_s > 0.1 * round_s else None
-
-
-def _sample_receivers(job: JobSpec) -> IntArray:
-    """Return the receivers over which sending times are averaged. Up to 1,000 nodes, these are all nodes."""
-    n = job.arm.nodes
-    count = MAX_ESTIMATED_PAIRS // n
-    return np.arange(n) if count >= n else job.world.seeds.rng("plan/receivers").permutation(n)[:count]
-
-
-def _sample_links(job: JobSpec) -> tuple[AnyArray, AnyArray]:
-    """Return the bandwidths and round-trip times from every node to the nodes of ``_sample_receivers``."""
-    network, receivers = job.world.network, _sample_receivers(job)
-    return network.uncontended_bps_to(receivers), network.round_trip_ns[:, receivers]
-
-
-def _slowest_send_time_s(
-    job: JobSpec, messages: float, nbytes: float, pauses_ns: AnyArray | float = 0.0
-) -> float:
-    """Return the seconds that the slowest node needs to send ``messages`` messages of ``nbytes`` each."""
-    return float(_send_times_s(job, messages, nbytes, pauses_ns).max())
-
-
-def _send_times_s(job: JobSpec, messages: float, nbytes: float, pauses_ns: AnyArray | float) -> AnyArray:
-    """Return the seconds that each node needs to send ``messages`` messages of ``nbytes`` each.
-
-    Recipients are assumed to be chosen uniformly at random. ``pauses_ns`` is the time that each transfer
-    spends waiting, for example for TCP acknowledgments. During that time, the node's other transfers can use
-    its upload bandwidth. If ``pauses_ns`` is an array, it has the shape of the results of ``_sample_links``.
-    """
-    n, network, receivers = job.arm.nodes, job.world.network, _sample_receivers(job)
-    others, concurrency = np.arange(n)[:, None] != receivers, network.settings.concurrency
-    # Traffic within a host uses no uplink.
-    remote_fraction = (~network.same_host[:, receivers]).mean(axis=1, where=others)
-    parallel_transfers = max(1.0, min(messages, n if concurrency == "all" else concurrency))
-    transfer_ns = 8 * nbytes * NS_PER_S / network.uncontended_bps_to(receivers) + pauses_ns
-    mean_ns = transfer_ns.mean(axis=1, where=others) / parallel_transfers
-    uplinks_ns = 8 * nbytes * NS_PER_S / network.uplink_bps * remote_fraction
-    needed_s: AnyArray = np.maximum(uplinks_ns, mean_ns) * messages / NS_PER_S
-    return needed_s
 
 
 def _skipped_trial_notes(job: JobSpec) -> list[str]:

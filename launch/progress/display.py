@@ -27,6 +27,7 @@ from rich.table import Table
 from rich.text import Text
 
 from decentral.errors import PreflightError
+from decentral.launch.progress.job_length import JobLength
 from decentral.launch.run_folder.folder import RunFolder
 from decentral.system import enable_redrawing
 from decentral.training.interfaces import Scores
@@ -50,13 +51,14 @@ def format_duration(seconds: float) -> str:
     return f"{minutes // 60}:{minutes % 60:02d}:{rest:02d}"
 
 
-def format_round_range(rounds: Sequence[int], max_rounds: int = 0) -> str:
+def format_round_range(rounds: Sequence[int], max_rounds: int = 0, *, is_estimate: bool = False) -> str:
     """Format the rounds of the slowest and fastest node, as in ``10..14 of 60``.
 
-    The total is omitted if ``max_rounds`` is 0, which means unknown, or if a node has exceeded it.
+    The total is omitted if ``max_rounds`` is 0, which means unknown, or if a node has exceeded it. With
+    ``is_estimate``, the total is written as ``about 60``.
     """
     low, high = min(rounds, default=0), max(rounds, default=0)
-    total = f" of {max_rounds}" if max_rounds and high <= max_rounds else ""
+    total = f" of {'about ' * is_estimate}{max_rounds}" if max_rounds and high <= max_rounds else ""
     return f"{low if low == high else f'{low}..{high}'}{total}"
 
 
@@ -88,7 +90,7 @@ class JobProgress:
     arm: str
     seed: int
     nodes: int
-    max_rounds: int  # 0 if unknown
+    length: JobLength
     metric: str = "loss"
     excluded_nodes: Collection[int] = ()  # left out of the mean metric, such as attackers
     state: str = "waiting"
@@ -108,8 +110,43 @@ class JobProgress:
     past_stalls: list[dict[str, Any]] = field(default_factory=list)
     announced_state: str = ""  # the last state announced for all hosts together
     evaluations: int = 0  # the number of models evaluated so far
-    initial_fraction: float = 0.0  # the fraction that was already complete when the job was resumed
-    skipped_fraction: float = 0.0  # the fraction that the job did not run, because it stopped at the target
+    initial_rounds: int = 0  # the rounds that each node had finished when the job was resumed
+    projected_rounds: dict[int, int] = field(default_factory=dict)
+    """The number of rounds that a node will have at the time limit, if it keeps its speed so far."""
+
+    @property
+    def max_rounds(self) -> int:
+        """The number of rounds that the fastest node is expected to finish, or 0 if that is unknown."""
+        return max(self._expected_rounds(), default=0)
+
+    @property
+    def is_estimate(self) -> bool:
+        """Whether ``max_rounds`` comes from the time limit instead of from a limit on rounds."""
+        return self.length._replace(rounds=self.max_rounds).is_estimate
+
+    def _expected_rounds(self) -> list[int]:
+        """Return the expected final number of rounds of each node that is not lost, or 0 if it is unknown."""
+        default = max(self.projected_rounds.values(), default=self.length.rounds)
+        nodes = (node for node in range(self.nodes) if node not in self.lost)
+        return [self.projected_rounds.get(node, default) for node in nodes]
+
+    def format_rounds(self, host: str | None = None) -> str:
+        """Format the rounds of all nodes, or of those on ``host``, as in ``round 10..14 of 60``."""
+        rounds = format_round_range(self.rounds_of(host), self.max_rounds, is_estimate=self.is_estimate)
+        return f"round {rounds}"
+
+    def count_new_rounds(self) -> int:
+        """Return the rounds that all nodes together have finished since the job was started or resumed."""
+        return self.rounds.total() - self.nodes * self.initial_rounds
+
+    def count_remaining_rounds(self) -> int | None:
+        """Return the rounds that all nodes together are still expected to run, or None if that is unknown."""
+        if self.ended_s is not None:
+            return 0
+        expected = self._expected_rounds()
+        if not any(expected):
+            return None
+        return sum(max(0, total - done) for total, done in zip(expected, self.rounds_of(), strict=True))
 
     def rounds_of(self, host: str | None = None) -> list[int]:
         """Return the rounds finished by each node that is not lost, optionally only on ``host``."""
@@ -170,7 +207,7 @@ class JobProgress:
         """Return the fraction of this job that is complete, from 0 to 1."""
         if self.ended_s is not None:
             return 1.0
-        total_rounds = (self.nodes - len(self.lost)) * self.max_rounds
+        total_rounds = sum(self._expected_rounds())
         return min(1.0, sum(self.rounds_of()) / total_rounds) if total_rounds else 0.0
 
     def format_host(self, name: str, width: int = 0) -> str:
@@ -179,7 +216,7 @@ class JobProgress:
         The host name is padded to ``width`` columns.
         """
         nodes, rounds = len(self.nodes_of(name)), self.rounds_of(name)
-        reached = f"round {format_round_range(rounds, self.max_rounds)}, " if rounds else ""
+        reached = f"{self.format_rounds(name)}, " if rounds else ""
         return f"host {name:{width}}  {nodes} node{'s' * (nodes != 1)}, {reached}{self.hosts[name].state}"
 
     def count_host_states(self) -> Counter[str]:
@@ -259,9 +296,9 @@ class Progress:
         self.jobs: dict[tuple[str, int], JobProgress] = {}
         self.jobs_may_stop = False
         """Whether jobs can stop at the target, before their last round."""
-        self.arms_without_round_limit: Collection[str] = ()
-        """The arms whose number of rounds is only estimated from their time limit."""
-        self._selected = JobProgress("", 0, 0, 0)  # a placeholder until the first job starts
+        self.lengths: Mapping[str, JobLength] = {}
+        """The length of each arm's jobs. For other arms, only the announced number of rounds is known."""
+        self._selected = JobProgress("", 0, 0, JobLength(0))  # a placeholder until the first job starts
         self.brief: TerminalSummary | None = None
         """The summary of the report for the terminal, once the report is written."""
         self._initial_views = list(views)
@@ -286,11 +323,13 @@ class Progress:
         """
         self.started_s = self.now()
         sizes = [nodes] * len(jobs) if isinstance(nodes, int) else nodes
-        self.jobs = {job: JobProgress(*job, n, max_rounds) for job, n in zip(jobs, sizes, strict=True)}
+        self.jobs = {
+            (arm, seed): JobProgress(arm, seed, n, self.lengths.get(arm, JobLength(max_rounds)))
+            for (arm, seed), n in zip(jobs, sizes, strict=True)
+        }
         node_range = " to ".join(map(str, sorted({min(sizes, default=0), max(sizes, default=0)})))
-        up_to = (
-            f" and up to {max_rounds} rounds each" if max_rounds and not self.arms_without_round_limit else ""
-        )
+        is_estimate = any(length.is_estimate for length in self.lengths.values())
+        up_to = f" and up to {max_rounds} rounds each" if max_rounds and not is_estimate else ""
         self._notify(f"{len(jobs)} job{'s' * (len(jobs) != 1)} with {node_range} nodes{up_to}")
 
     def job_started(
@@ -310,20 +349,17 @@ class Progress:
         The display shows the mean of ``metric`` over the nodes. This mean leaves out ``excluded_nodes``, such
         as attackers.
         """
-        job = JobProgress(
-            arm, seed, nodes, max_rounds, metric, excluded_nodes, "running", started_s=self.now()
-        )
+        length = self.lengths.get(arm, JobLength(max_rounds))
+        job = JobProgress(arm, seed, nodes, length, metric, excluded_nodes, "running", started_s=self.now())
         self.jobs[arm, seed] = self._selected = job
-        up_to = (
-            f", up to {max_rounds} rounds" if max_rounds and arm not in self.arms_without_round_limit else ""
-        )
+        up_to = f", up to {max_rounds} rounds" if max_rounds and not length.is_estimate else ""
         self._notify(f"{self.format_title(job)}: started, {nodes} nodes{up_to}")
 
     def job_resumed(self, arm: str, seed: int, rounds: int, before_s: float) -> None:
         """Record that a job resumes after ``rounds`` rounds, which took ``before_s`` wall-clock seconds."""
         job = self.jobs[arm, seed]
         job.rounds.update(dict.fromkeys(range(job.nodes), rounds))
-        job.started_s, job.initial_fraction = job.started_s - before_s, job.fraction_done()
+        job.started_s, job.initial_rounds = job.started_s - before_s, rounds
 
     def format_elapsed(self) -> str:
         """Format the run's wall-clock time so far, including the time before it was resumed."""
@@ -420,6 +456,8 @@ class Progress:
         else:
             self._selected.scores.setdefault(node, []).append(result)
             self._selected.by_rounds = kind == "round"
+            if (projected := self._selected.length.project_rounds(round_, time_s)) is not None:
+                self._selected.projected_rounds[node] = projected
         self._selected.rounds[node] = max(self._selected.rounds[node], round_)
         self._selected.evaluations += 1
         self.tick()  # A job in the launcher's own process reports nothing else while it evaluates.
@@ -427,13 +465,8 @@ class Progress:
     def job_moved(self, arm: str, seed: int, message: str) -> None:
         """Record that a job's host was lost, and that the job now waits for another host."""
         job = self.jobs[arm, seed]
-        self.jobs[arm, seed] = JobProgress(arm, seed, job.nodes, job.max_rounds)
+        self.jobs[arm, seed] = JobProgress(arm, seed, job.nodes, job.length)
         self._notify(f"{self.format_title(job)}: {message}; the job will continue on another host")
-
-    def job_stopped_at_target(self, arm: str, seed: int) -> None:
-        """Record that a job has skipped its remaining rounds. Call this before ``job_ended``."""
-        job = self.jobs[arm, seed]
-        job.skipped_fraction = 1.0 - job.fraction_done() if job.max_rounds else 0.0
 
     def job_ended(self, arm: str, seed: int, state: str, message: str) -> None:
         """Record that a job has ended with a ``state`` such as ``done`` and an optional ``message``."""
@@ -484,15 +517,24 @@ class Progress:
     def format_remaining(self) -> str:
         """Format the estimated time left, as in ``about 0:01:20 left``, or return "" if it is unknown.
 
-        If jobs can stop at the target, the estimate assumes that the remaining jobs run all their rounds.
+        The estimate assumes that the remaining local steps take as long as those since the run was started or
+        resumed. If jobs can stop at the target, it assumes that the remaining jobs run all their rounds.
         """
-        fraction, jobs = self.fraction_done(), self.jobs.values()
-        gained = fraction - sum(job.initial_fraction + job.skipped_fraction for job in jobs) / max(
-            1, len(jobs)
-        )
-        if gained <= 0.0 or fraction >= 1.0:
+        jobs = self.jobs.values()
+        if sum(job.count_new_rounds() / job.nodes for job in jobs) < 1:  # So far, start-up dominates.
             return ""
-        left = format_duration((self.now() - self.started_s) * (1 - fraction) / gained)
+        # A job of unknown length is assumed to be as long as the average finished job.
+        finished = [job.rounds.total() * job.length.steps for job in jobs if job.state == "done"]
+        usual_steps, remaining_steps = fmean(finished) if finished else inf, 0.0
+        for job in jobs:
+            if (rounds := job.count_remaining_rounds()) is None:
+                remaining_steps += max(0.0, usual_steps - job.rounds.total() * job.length.steps)
+            else:
+                remaining_steps += rounds * job.length.steps
+        if remaining_steps in (0, inf):
+            return ""
+        new_steps = sum(job.count_new_rounds() * job.length.steps for job in jobs)
+        left = format_duration((self.now() - self.started_s) * remaining_steps / new_steps)
         return f"{'at most ' * self.jobs_may_stop}about {left} left"
 
     def _end_stall(self, job: JobProgress, worker: int) -> None:
@@ -553,11 +595,7 @@ class PlainLines(View):
         self._reported_s = progress.now()
         left = progress.format_remaining() or ("time left unknown" if progress.fraction_done() < 1 else "")
         for job in progress.running_jobs():
-            parts = (
-                f"round {format_round_range(job.rounds_of(), job.max_rounds)}",
-                job.format_metric(with_time=True),
-                left,
-            )
+            parts = job.format_rounds(), job.format_metric(with_time=True), left
             hosts = job.host_summary() if len(job.hosts) > 1 else []
             self.show_message(progress, f"{progress.format_title(job)}: {', '.join(filter(None, parts))}")
             for line in hosts:
@@ -690,7 +728,7 @@ def _build_arm_row(jobs: Sequence[JobProgress], now_s: float) -> Row:
         bar = ProgressBar(total=max(1, job.max_rounds), completed=min(rounds, default=0), width=20)
         cells += [
             bar,
-            f"round {format_round_range(rounds, job.max_rounds)}",
+            job.format_rounds(),
             format_duration(elapsed_s),
             Text(job.format_metric()),
         ]
@@ -760,6 +798,7 @@ def _as_json(job: JobProgress) -> dict[str, Any]:
         "seed": job.seed,
         "started_s": job.started_s,
         "max_rounds": job.max_rounds,
+        "max_rounds_is_estimate": job.is_estimate,
         "score": None if score is None else dict(zip(("metric", "value", "time_s"), score, strict=True)),
         "rounds": [job.rounds[node] for node in range(job.nodes)],
         "lost": sorted(job.lost),

@@ -363,10 +363,11 @@ def _live_lines(status: RunStatus, live: dict[str, Any], now_s: float) -> Iterat
         rounds = [round_ for node, round_ in enumerate(job["rounds"]) if node not in job["lost"]]
         score = job["score"]
         quality = f", {score['metric']} {score['value']:.4g} at {score['time_s']:.4g} s" if score else ""
+        is_estimate = job.get("max_rounds_is_estimate", False)
         yield (
             f"  now      {job['arm']} seed {job['seed']} ({position} of {live['jobs']}) for "
             f"{format_duration(now_s - job['started_s'])}: round "
-            f"{format_round_range(rounds, job['max_rounds'])}{quality}"
+            f"{format_round_range(rounds, job['max_rounds'], is_estimate=is_estimate)}{quality}"
         )
         for host in job["hosts"]:
             alive = "" if host["alive"] is None else f"{host['alive']} of "

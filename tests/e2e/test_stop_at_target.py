@@ -90,7 +90,6 @@ def test_time_estimate_assumes_that_the_remaining_jobs_run_all_rounds() -> None:
     progress.job_started("a", 1, 1, 100)
     progress.progress(0, 25, None)
     now_s = 10.0
-    progress.job_stopped_at_target("a", 1)
     progress.job_ended("a", 1, "done", "")
     assert progress.format_remaining() == "at most about 0:00:40 left"
 

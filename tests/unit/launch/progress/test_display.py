@@ -163,7 +163,7 @@ def test_lost_nodes_are_excluded_from_progress_and_remaining_time(
     clock.now_s += 6.0
     display.tick()
     assert [line.partition("]")[2].strip() for line in lines(stream)[-2:]] == [
-        "EL seed 1 (1 of 1): round 5 of 10, acc 0.5 at 0.46 s, about 0:00:06 left",
+        "EL seed 1 (1 of 1): round 5 of 10, acc 0.5 at 0.46 s, about 0:00:05 left",  # 12 rounds took 6 s
         "3 hosts: slowest h2 at round 5, fastest h2 at round 5",
     ]
 
@@ -319,7 +319,8 @@ def test_last_drawing_has_every_job(stream: io.StringIO, clock: ManualClock) -> 
     assert failing[-4:] == ["failed:", "node", "1", "died"]
     assert el[-8:] == ["round", "2..4", "of", "10", "0:00:00", "train_loss", "0.6", "running"]
     assert dpsgd == ["D-PSGD", "seed", "1", "waiting"]
-    assert total == ["elapsed", "0:01:05", "about", "0:00:48", "left", "2", "models", "evaluated"]
+    # The nodes have run 26 rounds in 65 s, and 34 are left.
+    assert total == ["elapsed", "0:01:05", "about", "0:01:25", "left", "2", "models", "evaluated"]
 
 
 def test_next_table_does_not_overwrite_earlier_notes(stream: io.StringIO, clock: ManualClock) -> None:

@@ -1,0 +1,79 @@
+"""Estimate, without running a job, how long its transfers and rounds take in emulated time."""
+
+from __future__ import annotations
+
+from math import ceil
+
+import numpy as np
+
+from decentral import NS_PER_S, AnyArray, IntArray
+from decentral.launch.experiment.registry import custom_module_name
+from decentral.launch.experiment.run import JobSpec
+from decentral.launch.plan.traffic import estimate_traffic
+from decentral.network.model import without_repeats
+
+MAX_ESTIMATED_PAIRS = 10**6
+"""With more pairs of nodes, sending times are estimated from a sample of the receivers."""
+
+
+def estimate_rounds(job: JobSpec) -> int:
+    """Estimate how many rounds the fastest node of ``job`` will finish. Return 0 if that is unknown."""
+    run = job.arm.run
+    # A custom algorithm decides how much it computes per round, so a time limit does not give its rounds.
+    if custom_module_name(job.arm.algorithm.name) is not None:
+        return run.max_rounds or 0
+    if job.world.synchronous and run.time_limit_s is not None and not job.depends_on_machine_speed:
+        return min(job.round_bound, ceil(run.time_limit_s / estimate_round_s(job)))
+    return job.round_bound
+
+
+def estimate_round_s(job: JobSpec) -> float:
+    """Estimate the emulated seconds that a round of the slowest node takes."""
+    arm, world = job.arm, job.world
+    round_s = max(map(world.compute.nominal_duration_ns, range(arm.nodes))) / NS_PER_S
+    if arm.algorithm.name == "epidemic_timeout":
+        round_s += arm.algorithm.settings["timeout_s"]
+    if world.synchronous and (traffic := estimate_traffic(job)) and traffic.messages:
+        nbytes = traffic.models * world.outline.model_bytes / traffic.messages
+        latency_s = without_repeats(world.network.latency_ns).max() / NS_PER_S
+        round_s += slowest_send_time_s(job, traffic.messages, nbytes) + latency_s
+    return round_s
+
+
+def _sample_receivers(job: JobSpec) -> IntArray:
+    """Return the receivers over which sending times are averaged. Up to 1,000 nodes, these are all nodes."""
+    n = job.arm.nodes
+    count = MAX_ESTIMATED_PAIRS // n
+    return np.arange(n) if count >= n else job.world.seeds.rng("plan/receivers").permutation(n)[:count]
+
+
+def sample_links(job: JobSpec) -> tuple[AnyArray, AnyArray]:
+    """Return the bandwidths and round-trip times from every node to the nodes of ``_sample_receivers``."""
+    network, receivers = job.world.network, _sample_receivers(job)
+    return network.uncontended_bps_to(receivers), network.round_trip_ns[:, receivers]
+
+
+def slowest_send_time_s(
+    job: JobSpec, messages: float, nbytes: float, pauses_ns: AnyArray | float = 0.0
+) -> float:
+    """Return the seconds that the slowest node needs to send ``messages`` messages of ``nbytes`` each."""
+    return float(send_times_s(job, messages, nbytes, pauses_ns).max())
+
+
+def send_times_s(job: JobSpec, messages: float, nbytes: float, pauses_ns: AnyArray | float) -> AnyArray:
+    """Return the seconds that each node needs to send ``messages`` messages of ``nbytes`` each.
+
+    Recipients are assumed to be chosen uniformly at random. ``pauses_ns`` is the time that each transfer
+    spends waiting, for example for TCP acknowledgments. During that time, the node's other transfers can use
+    its upload bandwidth. If ``pauses_ns`` is an array, it has the shape of the results of ``sample_links``.
+    """
+    n, network, receivers = job.arm.nodes, job.world.network, _sample_receivers(job)
+    others, concurrency = np.arange(n)[:, None] != receivers, network.settings.concurrency
+    # Traffic within a host uses no uplink.
+    remote_fraction = (~network.same_host[:, receivers]).mean(axis=1, where=others)
+    parallel_transfers = max(1.0, min(messages, n if concurrency == "all" else concurrency))
+    transfer_ns = 8 * nbytes * NS_PER_S / network.uncontended_bps_to(receivers) + pauses_ns
+    mean_ns = transfer_ns.mean(axis=1, where=others) / parallel_transfers
+    uplinks_ns = 8 * nbytes * NS_PER_S / network.uplink_bps * remote_fraction
+    needed_s: AnyArray = np.maximum(uplinks_ns, mean_ns) * messages / NS_PER_S
+    return needed_s

@@ -1,0 +1,90 @@
+"""The estimates of a job's number of rounds and of the time left."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from decentral.launch.plan.compose import compose_job
+from decentral.launch.plan.durations import estimate_rounds
+from decentral.launch.progress.display import Progress
+from decentral.launch.progress.job_length import JobLength
+from tests.support.harness import make_algorithm_arm, run
+from tests.support.manual_display import ManualClock
+
+
+def start(clock: ManualClock, **lengths: JobLength) -> Progress:
+    """Announce one job with two nodes for each arm in ``lengths``, and start the first."""
+    display = Progress(now=clock)
+    display.lengths = lengths
+    display.announce_jobs([(arm, 1) for arm in lengths], 2, 0)
+    display.job_started(next(iter(lengths)), 1, 2, 0, "acc")
+    return display
+
+
+def advance(display: Progress, clock: ManualClock, rounds: int, seconds: float) -> None:
+    clock.now_s += seconds
+    for node in (0, 1):
+        display.progress(node, rounds, None)
+
+
+def test_jobs_count_with_their_own_rounds_and_steps() -> None:
+    clock = ManualClock()
+    display = start(clock, a=JobLength(20, 20, steps=1), b=JobLength(50, 50, steps=4))
+    advance(display, clock, 10, 10.0)
+    assert display.format_remaining() == "about 0:03:30 left"  # 10 + 200 steps of one second each
+
+
+def test_a_failed_job_counts_only_with_the_rounds_that_it_ran() -> None:
+    clock = ManualClock()
+    display = start(clock, a=JobLength(100, 100), b=JobLength(100, 100))
+    advance(display, clock, 2, 60.0)
+    display.job_ended("a", 1, "failed", "")
+    assert display.format_remaining() == "about 0:50:00 left"
+
+
+def test_there_is_no_estimate_before_the_first_round_is_complete() -> None:
+    clock = ManualClock()
+    display = start(clock, a=JobLength(100, 100))
+    clock.now_s += 60.0
+    display.progress(0, 1, None)
+    assert display.format_remaining() == ""
+
+
+def test_a_job_of_unknown_length_is_assumed_to_be_like_the_finished_ones() -> None:
+    clock = ManualClock()
+    display = start(clock, a=JobLength(0), b=JobLength(0))
+    advance(display, clock, 30, 30.0)
+    assert display.format_remaining() == ""
+    display.job_ended("a", 1, "done", "")
+    display.job_started("b", 1, 2, 0)
+    advance(display, clock, 10, 10.0)
+    assert display.format_remaining() == "about 0:00:20 left"
+
+
+@pytest.mark.parametrize("first_estimate", [0, 350])
+def test_evaluations_correct_the_rounds_that_fit_into_a_time_limit(first_estimate: int) -> None:
+    clock = ManualClock()
+    display = start(clock, a=JobLength(first_estimate, time_limit_s=100.0))
+    clock.now_s += 30.0
+    display.evaluated(0, 10, {"acc": 0.5}, 10.0)
+    display.evaluated(1, 5, {"acc": 0.5}, 10.0)
+    assert display.jobs["a", 1].format_rounds() == "round 5..10 of about 100"
+    assert display.format_remaining() == "about 0:04:30 left"  # A tenth of the emulated time took 30 s.
+
+
+def test_a_round_limit_caps_the_projection() -> None:
+    display = start(ManualClock(), a=JobLength(40, 40, time_limit_s=100.0))
+    display.evaluated(0, 10, {"acc": 0.5}, 10.0)
+    assert display.jobs["a", 1].format_rounds() == "round 0..10 of 40"
+
+
+@pytest.mark.parametrize("algorithm", ["epidemic", "swift"])
+def test_the_first_estimate_is_close_to_the_rounds_of_a_real_job(algorithm: str, tmp_path: Path) -> None:
+    """A link needs 1.5 s for the 3 models of a round. Only the synchronous algorithm waits for it."""
+    network = {"name": "star", "fast_mbps": 0.001}
+    arm = make_algorithm_arm(algorithm, network=network, run={"max_rounds": None, "time_limit_s": 50.0})
+    rounds = max(map(len, run(arm, tmp_path).column("round", "round")))
+    assert (rounds < 25) == (algorithm == "epidemic")
+    assert estimate_rounds(compose_job(arm, 1)) == pytest.approx(rounds, rel=0.2)
