@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -119,6 +120,17 @@ def test_no_round_starts_just_before_the_time_limit(name: str) -> None:
             assert last_round_fraction > 0.1, (
                 f"{name}, small = {small}: round {job.round_bound} has {last_round_fraction:.3f} of its time"
             )
+
+
+@pytest.mark.parametrize("name", built_in_experiments())
+def test_the_first_comment_gives_the_cost_and_the_right_number_of_jobs(name: str) -> None:
+    comment = built_in_experiments()[name].read_text(encoding="utf-8").partition("\n\n")[0]
+    assert "# Cost: " in comment
+    for pattern, small in ((r"CPU time for (\d+) jobs", False), (r"small, .* for (\d+) jobs", True)):
+        if found := re.search(pattern, comment):
+            experiment = expand_draft(read_experiment(Path(name), small=small))
+            if experiment.tune is None:  # Tuning adds jobs.
+                assert int(found[1]) == len(experiment.arms) * len(experiment.seeds)
 
 
 def test_table_1_has_the_settings_of_the_paper() -> None:
