@@ -47,7 +47,7 @@ case "$*" in
         ;;
     --slow)
         check_types_and_docs
-        check pytest "${suites[@]}" -m "slow and not (exhaustive or alone)" "${parallel[@]}"
+        check pytest "${suites[@]}" tests/integration -m "slow and not (exhaustive or alone)" "${parallel[@]}"
         check pytest "${suites[@]}" -m "alone and not exhaustive"
         ;;
     --full)
