@@ -6,10 +6,12 @@ On macOS and Windows, this file also skips the tests that cannot run there (see 
 from __future__ import annotations
 
 import gc
+import importlib.util
 import os
 import shutil
 import stat
 import tempfile
+import threading
 import time
 import uuid
 from collections.abc import Iterator
@@ -67,6 +69,9 @@ def pytest_configure(config: pytest.Config) -> None:
     tempfile.tempdir = os.environ["TMPDIR"] = tempfile.mkdtemp(
         prefix="dt-", dir=os.environ["PYTEST_DEBUG_TEMPROOT"]
     )
+    if not systems.IS_LINUX and importlib.util.find_spec("tqdm") is not None:
+        # Without fork, the default lock of progress bars starts a helper process, which counts as a leak.
+        importlib.import_module("tqdm").tqdm.set_lock(threading.RLock())
 
 
 def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> pytest.File | None:

@@ -308,6 +308,7 @@ def slurm_hosts(environ: dict[str, str]) -> Hosts:
         return Slurm().find_hosts(True)
 
 
+@pytest.mark.linux
 class TestSlurm:
     @pytest.mark.parametrize(
         ("listed", "names"),
@@ -370,6 +371,7 @@ def test_invalid_ray_address_is_rejected(address: str) -> None:
         Ray().find_hosts(address)
 
 
+@pytest.mark.linux
 def test_missing_ray_error_shows_the_install_command(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -6,7 +6,6 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -32,24 +31,17 @@ def find_different_stages(results: Any) -> list[str]:
     return [stage for stage, verdict in compare_stages(results).items() if verdict == "different"]
 
 
-@pytest.fixture
-def short_folder() -> Iterator[Path]:
-    """Return an empty folder whose path is short enough for Unix sockets, unlike ``tmp_path``."""
-    with tempfile.TemporaryDirectory() as folder:
-        yield Path(folder)
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_this_machine_reproduces_the_reference_and_keeps_no_files(short_folder: Path) -> None:
+def test_this_machine_reproduces_the_reference_and_keeps_no_files(sockets: Path) -> None:
     """If the results have changed on purpose, run ``python -m tests.regression.doctor``.
 
     torch's plain kernels round differently from the kernels that have produced the reference.
     """
-    folders = dict.fromkeys(("TMPDIR", "DECENTRAL_CACHE", "DECENTRAL_DATA"), str(short_folder))
+    folders = dict.fromkeys(("TMPDIR", "DECENTRAL_CACHE", "DECENTRAL_DATA"), str(sockets))
     done = subprocess.run(
         [sys.executable, "-m", "decentral", "doctor"],
-        cwd=short_folder,
+        cwd=sockets,
         env=os.environ | folders | {"ATEN_CPU_CAPABILITY": "default"},
         capture_output=True,
         encoding="utf-8",
@@ -63,7 +55,7 @@ def test_this_machine_reproduces_the_reference_and_keeps_no_files(short_folder: 
         "This machine reproduces the reference results.",
         "all checks passed: default-comparison can run on this machine",
     ]
-    assert [*short_folder.iterdir()] == []
+    assert [*sockets.iterdir()] == []
 
 
 @pytest.mark.exhaustive

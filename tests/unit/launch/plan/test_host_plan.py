@@ -146,7 +146,7 @@ class TestCommand:
         [
             "validate FILE --hosts HOSTS --spread nodes",
             "run FILE --dry-run --hosts HOSTS --spread nodes",
-            "validate FILE --slurm --spread nodes",
+            pytest.param("validate FILE --slurm --spread nodes", marks=pytest.mark.linux),
         ],
     )
     def test_shows_hosts_and_starts_nothing(
