@@ -9,7 +9,7 @@ import numpy as np
 from decentral import NS_PER_S, AnyArray, IntArray
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
-from decentral.launch.plan.traffic import estimate_traffic
+from decentral.launch.plan.traffic import estimate_traffic, has_irregular_traffic
 from decentral.network.model import without_repeats
 
 MAX_ESTIMATED_PAIRS = 10**6
@@ -22,7 +22,9 @@ def estimate_rounds(job: JobSpec) -> int:
     # A custom algorithm decides how much it computes per round, so a time limit does not give its rounds.
     if custom_module_name(job.arm.algorithm.name) is not None:
         return run.max_rounds or 0
-    if job.world.synchronous and run.time_limit_s is not None and not job.depends_on_machine_speed:
+    # Irregular traffic would have to be measured, which can take seconds for each arm.
+    has_known_rounds = not (job.depends_on_machine_speed or has_irregular_traffic(job.arm))
+    if job.world.synchronous and run.time_limit_s is not None and has_known_rounds:
         return min(job.round_bound, ceil(run.time_limit_s / estimate_round_s(job)))
     return job.round_bound
 

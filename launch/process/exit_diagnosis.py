@@ -131,7 +131,7 @@ BLOCKED_AFTER_S = 10.0
 """How long a process must be blocked before it is reported. A healthy disk can block for a few seconds."""
 
 COMPUTING_AFTER_CHECKS = 3
-"""In how many successive checks a process must want a CPU to count as computing, even if it gets none."""
+"""A process counts as computing after it was runnable in this many successive checks, even without a CPU."""
 
 _STATES = {b"R": "running", b"S": "sleeping", b"D": "disk-sleep", b"T": "stopped", b"t": "tracing-stop"}
 """The states of a process, by their letter in /proc/PID/stat. A running process may be waiting for a CPU."""

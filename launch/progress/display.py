@@ -90,7 +90,7 @@ class JobProgress:
     arm: str
     seed: int
     nodes: int
-    length: JobLength
+    max_rounds: int  # the rounds that the fastest node is expected to finish, or 0 if unknown
     metric: str = "loss"
     excluded_nodes: Collection[int] = ()  # left out of the mean metric, such as attackers
     state: str = "waiting"
@@ -110,43 +110,43 @@ class JobProgress:
     past_stalls: list[dict[str, Any]] = field(default_factory=list)
     announced_state: str = ""  # the last state announced for all hosts together
     evaluations: int = 0  # the number of models evaluated so far
-    initial_rounds: int = 0  # the rounds that each node had finished when the job was resumed
+    length: JobLength = field(default_factory=JobLength)
     projected_rounds: dict[int, int] = field(default_factory=dict)
     """The number of rounds that a node will have at the time limit, if it keeps its speed so far."""
-
-    @property
-    def max_rounds(self) -> int:
-        """The number of rounds that the fastest node is expected to finish, or 0 if that is unknown."""
-        return max(self._expected_rounds(), default=0)
+    most_evaluated_rounds: int = 0  # the most rounds that a node had finished at one of its evaluations
+    old_rounds: int = 0  # the rounds that all nodes together had finished when the job was resumed
+    resumed_nodes: set[int] = field(default_factory=set)  # those that have not reported since the resume
 
     @property
     def is_estimate(self) -> bool:
         """Whether ``max_rounds`` comes from the time limit instead of from a limit on rounds."""
         return self.length._replace(rounds=self.max_rounds).is_estimate
 
-    def _expected_rounds(self) -> list[int]:
-        """Return the expected final number of rounds of each node that is not lost, or 0 if it is unknown."""
-        default = max(self.projected_rounds.values(), default=self.length.rounds)
-        nodes = (node for node in range(self.nodes) if node not in self.lost)
-        return [self.projected_rounds.get(node, default) for node in nodes]
+    def record_rounds(self, node: int, rounds: int) -> None:
+        """Record that ``node`` has finished ``rounds`` rounds. A late event never lowers the count."""
+        if node in self.resumed_nodes:  # A checkpoint gives only the rounds of the slowest node.
+            self.resumed_nodes.remove(node)
+            self.old_rounds += max(0, rounds - 1 - self.rounds[node])
+        self.rounds[node] = max(self.rounds[node], rounds)
+
+    def record_speed(self, node: int, rounds: int, time_s: float) -> None:
+        """Update the expected rounds, given that ``node`` had finished ``rounds`` rounds at ``time_s``."""
+        if (projected := self.length.project_rounds(rounds, time_s)) is not None:
+            self.projected_rounds[node] = projected
+            if rounds >= self.most_evaluated_rounds:
+                self.most_evaluated_rounds, self.max_rounds = rounds, projected
+
+    def count_expected_rounds(self) -> int:
+        """Return the rounds of all nodes together at the end of the job, or 0 if that is unknown."""
+        if self.ended_s is not None:
+            return self.rounds.total()
+        known = self.projected_rounds | {node: self.rounds[node] for node in self.lost}
+        return sum(known.values()) + (self.nodes - len(known)) * self.max_rounds if self.max_rounds else 0
 
     def format_rounds(self, host: str | None = None) -> str:
         """Format the rounds of all nodes, or of those on ``host``, as in ``round 10..14 of 60``."""
         rounds = format_round_range(self.rounds_of(host), self.max_rounds, is_estimate=self.is_estimate)
         return f"round {rounds}"
-
-    def count_new_rounds(self) -> int:
-        """Return the rounds that all nodes together have finished since the job was started or resumed."""
-        return self.rounds.total() - self.nodes * self.initial_rounds
-
-    def count_remaining_rounds(self) -> int | None:
-        """Return the rounds that all nodes together are still expected to run, or None if that is unknown."""
-        if self.ended_s is not None:
-            return 0
-        expected = self._expected_rounds()
-        if not any(expected):
-            return None
-        return sum(max(0, total - done) for total, done in zip(expected, self.rounds_of(), strict=True))
 
     def rounds_of(self, host: str | None = None) -> list[int]:
         """Return the rounds finished by each node that is not lost, optionally only on ``host``."""
@@ -207,8 +207,8 @@ class JobProgress:
         """Return the fraction of this job that is complete, from 0 to 1."""
         if self.ended_s is not None:
             return 1.0
-        total_rounds = sum(self._expected_rounds())
-        return min(1.0, sum(self.rounds_of()) / total_rounds) if total_rounds else 0.0
+        total_rounds = self.count_expected_rounds()
+        return min(1.0, self.rounds.total() / total_rounds) if total_rounds else 0.0
 
     def format_host(self, name: str, width: int = 0) -> str:
         """Format one host's status, as in ``host h1  20 nodes, round 10..14 of 60, running``.
@@ -298,7 +298,7 @@ class Progress:
         """Whether jobs can stop at the target, before their last round."""
         self.lengths: Mapping[str, JobLength] = {}
         """The length of each arm's jobs. For other arms, only the announced number of rounds is known."""
-        self._selected = JobProgress("", 0, 0, JobLength(0))  # a placeholder until the first job starts
+        self._selected = JobProgress("", 0, 0, 0)  # a placeholder until the first job starts
         self.brief: TerminalSummary | None = None
         """The summary of the report for the terminal, once the report is written."""
         self._initial_views = list(views)
@@ -323,14 +323,15 @@ class Progress:
         """
         self.started_s = self.now()
         sizes = [nodes] * len(jobs) if isinstance(nodes, int) else nodes
-        self.jobs = {
-            (arm, seed): JobProgress(arm, seed, n, self.lengths.get(arm, JobLength(max_rounds)))
-            for (arm, seed), n in zip(jobs, sizes, strict=True)
-        }
+        self.jobs = {job: self._create_job(*job, n, max_rounds) for job, n in zip(jobs, sizes, strict=True)}
         node_range = " to ".join(map(str, sorted({min(sizes, default=0), max(sizes, default=0)})))
         is_estimate = any(length.is_estimate for length in self.lengths.values())
         up_to = f" and up to {max_rounds} rounds each" if max_rounds and not is_estimate else ""
         self._notify(f"{len(jobs)} job{'s' * (len(jobs) != 1)} with {node_range} nodes{up_to}")
+
+    def _create_job(self, arm: str, seed: int, nodes: int, max_rounds: int) -> JobProgress:
+        length = self.lengths.get(arm, JobLength(max_rounds))
+        return JobProgress(arm, seed, nodes, length.rounds, length=length)
 
     def job_started(
         self,
@@ -349,17 +350,22 @@ class Progress:
         The display shows the mean of ``metric`` over the nodes. This mean leaves out ``excluded_nodes``, such
         as attackers.
         """
-        length = self.lengths.get(arm, JobLength(max_rounds))
-        job = JobProgress(arm, seed, nodes, length, metric, excluded_nodes, "running", started_s=self.now())
-        self.jobs[arm, seed] = self._selected = job
-        up_to = f", up to {max_rounds} rounds" if max_rounds and not length.is_estimate else ""
+        job = self.jobs[arm, seed] = self._selected = self._create_job(arm, seed, nodes, max_rounds)
+        job.metric, job.excluded_nodes, job.state, job.started_s = (
+            metric,
+            excluded_nodes,
+            "running",
+            self.now(),
+        )
+        up_to = f", up to {max_rounds} rounds" if max_rounds and not job.is_estimate else ""
         self._notify(f"{self.format_title(job)}: started, {nodes} nodes{up_to}")
 
     def job_resumed(self, arm: str, seed: int, rounds: int, before_s: float) -> None:
         """Record that a job resumes after ``rounds`` rounds, which took ``before_s`` wall-clock seconds."""
         job = self.jobs[arm, seed]
         job.rounds.update(dict.fromkeys(range(job.nodes), rounds))
-        job.started_s, job.initial_rounds = job.started_s - before_s, rounds
+        job.old_rounds, job.resumed_nodes = job.nodes * rounds, set(range(job.nodes))
+        job.started_s -= before_s
 
     def format_elapsed(self) -> str:
         """Format the run's wall-clock time so far, including the time before it was resumed."""
@@ -436,7 +442,7 @@ class Progress:
 
     def progress(self, node: int, round_: int, train_loss: float | None) -> None:
         """Record that ``node`` has finished ``round_`` rounds. A late event never lowers the count."""
-        self._selected.rounds[node] = max(self._selected.rounds[node], round_)
+        self._selected.record_rounds(node, round_)
         if train_loss is not None and not isnan(train_loss):
             self._selected.losses[node] = train_loss
         self.tick()
@@ -456,16 +462,15 @@ class Progress:
         else:
             self._selected.scores.setdefault(node, []).append(result)
             self._selected.by_rounds = kind == "round"
-            if (projected := self._selected.length.project_rounds(round_, time_s)) is not None:
-                self._selected.projected_rounds[node] = projected
-        self._selected.rounds[node] = max(self._selected.rounds[node], round_)
+            self._selected.record_speed(node, round_, time_s)
+        self._selected.record_rounds(node, round_)
         self._selected.evaluations += 1
         self.tick()  # A job in the launcher's own process reports nothing else while it evaluates.
 
     def job_moved(self, arm: str, seed: int, message: str) -> None:
         """Record that a job's host was lost, and that the job now waits for another host."""
         job = self.jobs[arm, seed]
-        self.jobs[arm, seed] = JobProgress(arm, seed, job.nodes, job.length)
+        self.jobs[arm, seed] = self._create_job(arm, seed, job.nodes, job.length.rounds)
         self._notify(f"{self.format_title(job)}: {message}; the job will continue on another host")
 
     def job_ended(self, arm: str, seed: int, state: str, message: str) -> None:
@@ -520,22 +525,34 @@ class Progress:
         The estimate assumes that the remaining local steps take as long as those since the run was started or
         resumed. If jobs can stop at the target, it assumes that the remaining jobs run all their rounds.
         """
-        jobs = self.jobs.values()
-        if sum(job.count_new_rounds() / job.nodes for job in jobs) < 1:  # So far, start-up dominates.
+        new_rounds = [(job, job.rounds.total() - job.old_rounds) for job in self.jobs.values() if job.rounds]
+        if sum(rounds / job.nodes for job, rounds in new_rounds) < 1:  # So far, start-up dominates.
             return ""
-        # A job of unknown length is assumed to be as long as the average finished job.
-        finished = [job.rounds.total() * job.length.steps for job in jobs if job.state == "done"]
-        usual_steps, remaining_steps = fmean(finished) if finished else inf, 0.0
-        for job in jobs:
-            if (rounds := job.count_remaining_rounds()) is None:
-                remaining_steps += max(0.0, usual_steps - job.rounds.total() * job.length.steps)
-            else:
-                remaining_steps += rounds * job.length.steps
-        if remaining_steps in (0, inf):
+        if (remaining_steps := self._count_remaining_steps()) in (0, inf):
             return ""
-        new_steps = sum(job.count_new_rounds() * job.length.steps for job in jobs)
+        new_steps = sum(rounds * job.length.steps for job, rounds in new_rounds)
         left = format_duration((self.now() - self.started_s) * remaining_steps / new_steps)
         return f"{'at most ' * self.jobs_may_stop}about {left} left"
+
+    def _count_remaining_steps(self) -> float:
+        """Return the local steps that the run's jobs are still expected to take, or inf if that is unknown.
+
+        Until a job has a projection of its own, it is expected to be as long as another job of its arm. If
+        nothing else is known, it is expected to be as long as the average finished job.
+        """
+        jobs = self.jobs.values()
+        finished = [job for job in jobs if job.state == "done"]
+        usual_steps = fmean(job.rounds.total() * job.length.steps for job in finished) if finished else inf
+        examples = [job for job in self.running_jobs() if job.projected_rounds]
+        examples += [] if self.jobs_may_stop else finished
+        rounds_by_arm = {job.arm: job.count_expected_rounds() for job in examples}
+        steps = 0.0
+        for job in jobs:
+            if job.ended_s is None:
+                like_others = 0 if job.projected_rounds else rounds_by_arm.get(job.arm, 0)
+                total_steps = (like_others or job.count_expected_rounds()) * job.length.steps or usual_steps
+                steps += max(0.0, total_steps - job.rounds.total() * job.length.steps)
+        return steps
 
     def _end_stall(self, job: JobProgress, worker: int) -> None:
         if (stall := job.stalls.pop(worker, None)) is not None:

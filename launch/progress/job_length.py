@@ -6,7 +6,7 @@ from math import inf
 from typing import NamedTuple
 
 MIN_ROUNDS_FOR_PROJECTION = 5
-"""The number of rounds from which a node's speed so far predicts its number of rounds at the time limit."""
+"""A node must finish this many rounds before its speed is used to predict its final number of rounds."""
 
 
 class JobLength(NamedTuple):
@@ -19,7 +19,7 @@ class JobLength(NamedTuple):
         steps: the mean number of local steps per round, which is a measure of a round's cost.
     """
 
-    rounds: int
+    rounds: int = 0
     max_rounds: int | None = None
     time_limit_s: float | None = None
     steps: float = 1.0

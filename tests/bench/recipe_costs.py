@@ -1,8 +1,8 @@
 """Estimate the CPU time of the built-in experiments: ``python -m tests.bench.recipe_costs [NAME ...]``.
 
-The ``Cost`` line at the top of each built-in experiment comes from this script. Many experiments take far too
-long to run them only for that line. The script therefore measures what one unit of each kind of work costs on
-this machine, and multiplies that by the number of units in each job:
+The ``Cost`` line at the top of most built-in experiments comes from this script. Many experiments take far
+too long to run them only for that line. The script therefore measures what one unit of each kind of work
+costs on this machine, and multiplies that by the number of units in each job:
 
 * a training step and the evaluation of a sample, with the job's own model and batch size;
 * the start of a node's process, a node's round, a message and a sent byte, from five jobs without training.

@@ -400,8 +400,9 @@ def test_resumed_run_continues_elapsed_time_and_estimates_remaining_time(
     display.job_resumed("EL", 1, 80, 600.0)
     assert display.format_remaining() == ""
     clock.now_s += 30.0
-    for node in (0, 1):
-        display.progress(node, 85, None)
+    for round_ in range(81, 86):
+        for node in (0, 1):
+            display.progress(node, round_, None)
     assert display.format_remaining() == "about 0:01:30 left"  # Five rounds took 30 s, and 15 are left.
     display.job_ended("EL", 1, "done", "")
     assert lines(stream)[-1] == "[0:12:10] EL seed 1 (1 of 1): done after 0:10:30"

@@ -74,6 +74,34 @@ def test_evaluations_correct_the_rounds_that_fit_into_a_time_limit(first_estimat
     assert display.format_remaining() == "about 0:04:30 left"  # A tenth of the emulated time took 30 s.
 
 
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_a_waiting_job_is_as_long_as_another_job_of_its_arm(is_finished: bool) -> None:
+    """The time limit ends each job after 100 rounds, long before its limit on rounds."""
+    clock = ManualClock()
+    display = Progress(now=clock)
+    display.lengths = {"a": JobLength(100_000, 100_000, time_limit_s=100.0)}
+    display.announce_jobs([("a", 1), ("a", 2)], 2, 100_000)
+    display.job_started("a", 1, 2, 100_000, "acc")
+    advance(display, clock, 100, 60.0)
+    if is_finished:
+        display.job_ended("a", 1, "done", "")
+    else:
+        for node in (0, 1):
+            display.evaluated(node, 100, {"acc": 0.5}, 100.0)
+    assert display.format_remaining() == "about 0:01:00 left"
+
+
+def test_rounds_from_before_a_resume_do_not_count_as_new_work() -> None:
+    """Node 0 had finished 80 rounds at the checkpoint, and node 1 only 16."""
+    clock = ManualClock()
+    display = start(clock, a=JobLength(100, 100))
+    display.job_resumed("a", 1, 16, 500.0)
+    clock.now_s += 10.0
+    display.progress(0, 81, None)
+    display.progress(1, 17, None)
+    assert display.format_remaining() == "about 0:08:30 left"  # 19 + 83 rounds of 5 s each
+
+
 def test_a_round_limit_caps_the_projection() -> None:
     display = start(ManualClock(), a=JobLength(40, 40, time_limit_s=100.0))
     display.evaluated(0, 10, {"acc": 0.5}, 10.0)
