@@ -54,6 +54,7 @@ nav:
   - Results:
       - papers/divshare.md
       - papers/mosaic.md
+      - papers/full-length.md
       - papers/theory.md
       - studies.md
       - study-compression.md
@@ -67,7 +68,7 @@ nav:
       - CHANGELOG.md
       - ARCHITECTURE.md
       - CONTRIBUTING.md
-exclude_docs: hooks.py
+exclude_docs: "*.py"
 not_in_nav: tests/
 hooks: [docs/hooks.py]
 extra_css: [style.css]

@@ -1,0 +1,80 @@
+"""Save the learning curves of a run as CSV files: ``python docs/curves/export.py RUN``.
+
+The run must have one seed, and may be unfinished. Each arm that has been evaluated gets one file. Existing
+files of finished arms are kept, so the arms of an experiment can come from several runs. full-length.md in
+docs/papers describes the files.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+
+from decentral.results.metrics import (
+    aggregate_evaluations,
+    aggregate_nodes,
+    join_averaged_model,
+    select_final_rows,
+)
+from decentral.results.read import Job, Run, read_run
+
+JOB = ["arm", "seed"]
+COLUMNS = ["time_s", "round", "final", "samples", "node_avg", "node_std", "worst", "best", "avg_model"]
+
+
+def build_curves(run: Run) -> pd.DataFrame:
+    """Return a row for each complete evaluation of each job. A job's last row may be its final evaluation."""
+    curves, periodic = aggregate_evaluations(run), run.evaluations[~run.evaluations["final"]]
+    curves = curves.merge(periodic.groupby(JOB, observed=True)["samples"].min().reset_index(), on=JOB)
+    rows = select_final_rows(run.evaluations)
+    finals = aggregate_nodes(run, rows, JOB)
+    finals = join_averaged_model(run, finals[finals["complete"]], select_final_rows(run.averages), JOB)
+    details = rows.groupby(JOB, observed=True).agg(round=("finished", "mean"), samples=("samples", "min"))
+    finals = finals.merge(details.reset_index(), on=JOB)
+    return pd.concat([curves.assign(final=False), finals.assign(final=True)])
+
+
+def describe_source(run: Run, job: Job, file: str) -> dict[str, Any]:
+    """Return the entry of ``job`` in sources.json."""
+    sessions = [run.manifest, *run.manifest.get("resumed", [])]
+    states = [session["git"] for session in sessions if session["git"]]
+    commits = [state["commit"][:8] + " with changes" * state["dirty"] for state in states]
+    command = re.sub(r" --out[ =]\S+", "", " ".join(run.manifest["command"]))  # The folder affects no result.
+    return {
+        "file": file,
+        "seed": job.seed,
+        "finished": job.complete,
+        "commits": list(dict.fromkeys(commits)),
+        "command": command,
+    }
+
+
+def export_curves(run: Run, folder: Path) -> None:
+    """Write the curves of ``run`` into ``folder``, and update the file sources.json there."""
+    if len(run.jobs) != len(run.arms):
+        raise SystemExit(f"{run.folder} has several seeds; run the experiment with one seed")
+    folder.mkdir(parents=True, exist_ok=True)
+    index, curves = folder / "sources.json", build_curves(run)
+    sources = json.loads(index.read_text(encoding="utf-8")) if index.exists() else {}
+    for job in run.jobs:
+        if sources.get(job.arm, {}).get("finished"):
+            print(f"{job.arm}: keeping the finished curve; to replace it, remove its entry from {index}")
+            continue
+        curve = curves[(curves["arm"] == job.arm) & (job.complete | ~curves["final"])]
+        if job.folder is not None and len(curve):
+            file = f"{Path(job.folder).parts[0]}.csv"
+            curve[COLUMNS].to_csv(folder / file, index=False, float_format="%.6g", lineterminator="\n")
+            sources[job.arm] = describe_source(run, job, file)
+    index.write_text(json.dumps(sources, indent=2) + "\n", encoding="utf-8")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("run", type=Path, help="the run folder")
+    loaded = read_run(parser.parse_args().run)
+    export_curves(loaded, Path(__file__).parent / loaded.name)

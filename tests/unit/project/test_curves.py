@@ -1,0 +1,68 @@
+"""The scripts and files in docs/curves, which hold the results of the papers' experiments at full length."""
+
+from __future__ import annotations
+
+import csv
+import json
+import runpy
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+
+import decentral
+from decentral.results.read import read_run
+from tests.support.harness import events
+from tests.support.paths import ROOT
+
+CURVES = ROOT / "docs/curves"
+EXPERIMENT = {
+    "name": "tiny",
+    "nodes": 4,
+    "seeds": [1],
+    "algorithm": "dpsgd",
+    "topology": "ring",
+    "data": {"name": "digits", "partition": "iid"},
+    "train": {"lr": 0.05, "batch": 8, "local_steps": 2},
+    "run": {"max_rounds": 4, "test_after": 2},
+    "evaluate": {"samples": 50},
+}
+
+
+def read_rows(file: Path) -> list[dict[str, str]]:
+    return list(csv.DictReader(file.read_text(encoding="utf-8").splitlines()))
+
+
+@pytest.mark.slow
+def test_exported_curve_has_the_means_of_the_node_logs(tmp_path: Path) -> None:
+    run = decentral.run(EXPERIMENT, executor="inline", out=tmp_path, report=False)
+    (tmp_path / "sources.json").write_text('{"from another run": {}}', encoding="utf-8")
+    export_curves = runpy.run_path(str(CURVES / "export.py"))["export_curves"]
+    export_curves(read_run(run.folder), tmp_path)
+    other, source = json.loads((tmp_path / "sources.json").read_text(encoding="utf-8")).values()
+    assert (other, source["finished"]) == ({}, True)
+
+    logs = [events(file) for file in run.folder.glob("*/seed-1/nodes/*.jsonl")]
+    evaluations = list(zip(*([e for e in log if e["event"] == "evaluation"] for log in logs), strict=True))
+    rows = read_rows(tmp_path / source["file"])
+    assert [(row["round"], row["final"]) for row in rows] == [
+        *((str(round_), "False") for round_ in (0, 2, 4)),
+        ("4", "True"),
+    ]
+    for row, nodes in zip(rows, evaluations, strict=True):
+        assert float(row["node_avg"]) == pytest.approx(fmean(node["test_acc"] for node in nodes), abs=1e-6)
+        assert int(row["samples"]) == nodes[0]["samples"]
+
+    (tmp_path / source["file"]).write_text("an earlier result", encoding="utf-8")
+    export_curves(read_run(run.folder), tmp_path)
+    assert (tmp_path / source["file"]).read_text(encoding="utf-8") == "an earlier result"
+
+
+@pytest.mark.parametrize("index", sorted(CURVES.glob("*/sources.json")), ids=lambda path: path.parent.name)
+def test_only_finished_arms_have_a_final_accuracy_on_all_test_images(index: Path) -> None:
+    sources = json.loads(index.read_text(encoding="utf-8"))
+    for source in sources.values():
+        finals = [row for row in read_rows(index.parent / source["file"]) if row["final"] == "True"]
+        assert [row["samples"] for row in finals] == ["10000"] * source["finished"]
+    figure = runpy.run_path(str(CURVES / "draw.py"))["draw_experiment"](index.parent)
+    assert len(figure.legends[0].get_texts()) == len(sources)
