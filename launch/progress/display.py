@@ -114,8 +114,8 @@ class JobProgress:
     projected_rounds: dict[int, int] = field(default_factory=dict)
     """The number of rounds that a node will have at the time limit, if it keeps its speed so far."""
     most_evaluated_rounds: int = 0  # the most rounds that a node had finished at one of its evaluations
-    old_rounds: int = 0  # the rounds that all nodes together had finished when the job was resumed
-    resumed_nodes: set[int] = field(default_factory=set)  # those that have not reported since the resume
+    rounds_before_resume: int = 0  # summed over the nodes
+    silent_since_resume: set[int] = field(default_factory=set)  # node IDs
 
     @property
     def is_estimate(self) -> bool:
@@ -124,9 +124,9 @@ class JobProgress:
 
     def record_rounds(self, node: int, rounds: int) -> None:
         """Record that ``node`` has finished ``rounds`` rounds. A late event never lowers the count."""
-        if node in self.resumed_nodes:  # A checkpoint gives only the rounds of the slowest node.
-            self.resumed_nodes.remove(node)
-            self.old_rounds += max(0, rounds - 1 - self.rounds[node])
+        if node in self.silent_since_resume:  # A checkpoint gives only the rounds of the slowest node.
+            self.silent_since_resume.remove(node)
+            self.rounds_before_resume += max(0, rounds - 1 - self.rounds[node])
         self.rounds[node] = max(self.rounds[node], rounds)
 
     def record_speed(self, node: int, rounds: int, time_s: float) -> None:
@@ -351,12 +351,8 @@ class Progress:
         as attackers.
         """
         job = self.jobs[arm, seed] = self._selected = self._create_job(arm, seed, nodes, max_rounds)
-        job.metric, job.excluded_nodes, job.state, job.started_s = (
-            metric,
-            excluded_nodes,
-            "running",
-            self.now(),
-        )
+        job.metric, job.excluded_nodes = metric, excluded_nodes
+        job.state, job.started_s = "running", self.now()
         up_to = f", up to {max_rounds} rounds" if max_rounds and not job.is_estimate else ""
         self._notify(f"{self.format_title(job)}: started, {nodes} nodes{up_to}")
 
@@ -364,7 +360,7 @@ class Progress:
         """Record that a job resumes after ``rounds`` rounds, which took ``before_s`` wall-clock seconds."""
         job = self.jobs[arm, seed]
         job.rounds.update(dict.fromkeys(range(job.nodes), rounds))
-        job.old_rounds, job.resumed_nodes = job.nodes * rounds, set(range(job.nodes))
+        job.rounds_before_resume, job.silent_since_resume = job.nodes * rounds, set(range(job.nodes))
         job.started_s -= before_s
 
     def format_elapsed(self) -> str:
@@ -525,7 +521,9 @@ class Progress:
         The estimate assumes that the remaining local steps take as long as those since the run was started or
         resumed. If jobs can stop at the target, it assumes that the remaining jobs run all their rounds.
         """
-        new_rounds = [(job, job.rounds.total() - job.old_rounds) for job in self.jobs.values() if job.rounds]
+        new_rounds = [
+            (job, job.rounds.total() - job.rounds_before_resume) for job in self.jobs.values() if job.rounds
+        ]
         if sum(rounds / job.nodes for job, rounds in new_rounds) < 1:  # So far, start-up dominates.
             return ""
         if (remaining_steps := self._count_remaining_steps()) in (0, inf):
@@ -537,8 +535,8 @@ class Progress:
     def _count_remaining_steps(self) -> float:
         """Return the local steps that the run's jobs are still expected to take, or inf if that is unknown.
 
-        Until a job has a projection of its own, it is expected to be as long as another job of its arm. If
-        nothing else is known, it is expected to be as long as the average finished job.
+        Until its evaluations predict its length, a job is expected to be as long as another job of its arm.
+        If nothing else is known, it is expected to be as long as the average finished job.
         """
         jobs = self.jobs.values()
         finished = [job for job in jobs if job.state == "done"]
