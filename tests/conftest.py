@@ -10,6 +10,7 @@ import importlib.util
 import os
 import shutil
 import stat
+import sys
 import tempfile
 import threading
 import time
@@ -211,6 +212,23 @@ def nothing_leaks() -> Iterator[None]:
         leaks = ResourceSnapshot.take().leaks_since(before)
     if leaks:
         pytest.fail("the test left behind:\n" + "\n".join(leaks), pytrace=False)
+
+
+@pytest.fixture(autouse=True)
+def restore_test_modules() -> Iterator[None]:
+    """Put the package ``tests`` back if an experiment has imported it again.
+
+    ``decentral.run`` imports the user's modules again, and ``tests`` counts as one. Without this fixture, a
+    class that a later test has imported would differ from the class that its experiment finds by name.
+    """
+    before = {
+        name: module for name, module in sys.modules.copy().items() if name.partition(".")[0] == "tests"
+    }
+    yield
+    if sys.modules.get("tests") is not before["tests"]:
+        for name in [name for name in sys.modules if name.startswith("tests.")]:
+            del sys.modules[name]
+        sys.modules.update(before)
 
 
 @pytest.fixture(scope="session")
