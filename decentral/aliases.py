@@ -260,8 +260,9 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "load": ":load_study_file", "study_of": ":build_study", "untrained": ":without_training",
     },
     "launch.plan.traffic": {
-        "QUEUED_ROUNDS": ":EMULATED_ROUNDS", "Sent": ":RoundTraffic",
-        "sends_anything": ":has_irregular_traffic", "sent": ":estimate_traffic",
+        "QUEUED_ROUNDS": ":EMULATED_ROUNDS", "SAMPLED_NODES": "launch.experiment.traffic",
+        "Sent": "launch.experiment.traffic:RoundTraffic",
+        "sends_anything": "launch.experiment.traffic:has_irregular_traffic", "sent": ":estimate_traffic",
         "sent_to_others": ":estimate_outgoing_bytes",
     },
     "launch.plan.trial": {

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 from decentral.errors import PreflightError
 from decentral.files.atomic_write import make_write_error
 from decentral.launch.experiment.run import JobSpec
+from decentral.launch.experiment.traffic import calculate_traffic
 from decentral.launch.hosts import probe
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.placement import Placement, place_job
@@ -58,8 +59,10 @@ AGENT_BYTES = 600 << 20
 NODE_BYTES = 20 << 20
 INLINE_NODE_BYTES = 40 << 10
 """The memory of a node without a process of its own, apart from its models and messages."""
-CHECKPOINT_MODELS = 6
-"""The estimated size of a node's checkpoint in models: its state, and its received and unsent messages."""
+CHECKPOINT_MODELS = 4
+"""The estimated size of a node's checkpoint in models, without the messages that the node has received."""
+UNKNOWN_TRAFFIC_MODELS = 2
+"""The number of models that a node is assumed to receive per round if its traffic cannot be calculated."""
 DESCRIPTORS_PER_NODE = 3
 OTHER_OPEN_FILES = 64
 """The number of files that a process needs apart from the logs and connections of the nodes."""
@@ -79,11 +82,16 @@ def estimate_memory_bytes(job: JobSpec, nodes: int, node_bytes: int = NODE_BYTES
 def estimate_disk_bytes(job: JobSpec, nodes: int) -> int:
     """Estimate the disk space for the logs, models and checkpoints of some nodes of ``job``, in bytes.
 
-    ``nodes`` is the number of these nodes.
+    ``nodes`` is the number of these nodes. A checkpoint includes about one round of messages. The kept
+    checkpoints stay on disk while the next one is written.
     """
-    settings, has_checkpoints = job.arm.run, job.arm.checkpoint.enabled
+    settings = job.arm.run
     lines = (job.round_bound or UNKNOWN_ROUNDS) * (1 + 1 / settings.test_after)
-    models = settings.save_models + (NUM_KEPT * CHECKPOINT_MODELS if has_checkpoints else 0)
+    models = float(settings.save_models)
+    if job.arm.checkpoint.enabled:
+        traffic = calculate_traffic(job)
+        received = UNKNOWN_TRAFFIC_MODELS if traffic is None else traffic.models
+        models += (NUM_KEPT + 1) * (CHECKPOINT_MODELS + received)
     return int(nodes * (lines * BYTES_PER_LOG_LINE + models * FLOAT_BYTES * job.world.outline.entries))
 
 

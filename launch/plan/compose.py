@@ -29,6 +29,7 @@ from decentral.launch.experiment.robust_rules import (
 )
 from decentral.launch.experiment.run import JobSpec, TrainingSpec, WorldSpec
 from decentral.launch.experiment.schema import Arm, Component
+from decentral.launch.experiment.traffic import has_irregular_traffic
 from decentral.launch.plan.per_node import find_per_node_problems
 from decentral.launch.plan.privacy_checks import find_privacy_problems
 from decentral.launch.plan.problems import collect_problems
@@ -39,7 +40,7 @@ from decentral.launch.plan.servers import (
     is_centralized,
 )
 from decentral.launch.plan.size_checks import check_graphs, check_nodes
-from decentral.launch.plan.traffic import estimate_traffic, has_irregular_traffic
+from decentral.launch.plan.traffic import estimate_traffic
 from decentral.mixing import Fragmenter, Mixer, make_aggregating_mixer
 from decentral.network.contacts import Contacts, Path, RadioBandwidths, find_contacts
 from decentral.network.formats.timeline_files import load_timeline_file, read_timeline_file

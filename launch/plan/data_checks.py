@@ -33,6 +33,7 @@ from decentral.launch.experiment.registry import (
 )
 from decentral.launch.experiment.run import JobSpec, TrainingSpec
 from decentral.launch.experiment.schema import Arm
+from decentral.launch.experiment.traffic import RoundTraffic, has_irregular_traffic
 from decentral.launch.hosts.requirements import format_bytes
 from decentral.launch.plan.compose import SharedCache
 from decentral.launch.plan.durations import estimate_round_s, sample_links, send_times_s, slowest_send_time_s
@@ -51,7 +52,7 @@ from decentral.launch.plan.schedule_checks import describe_schedule_speed
 from decentral.launch.plan.servers import describe_server
 from decentral.launch.plan.shared_compute import unequal_compute_notes
 from decentral.launch.plan.study import Study
-from decentral.launch.plan.traffic import RoundTraffic, estimate_traffic, has_irregular_traffic
+from decentral.launch.plan.traffic import estimate_traffic
 from decentral.launch.trainers.fingerprint import warm_up
 from decentral.launch.trainers.local import load_learning, load_task
 from decentral.launch.trainers.sample_selection import partition_samples, select_evaluation_samples

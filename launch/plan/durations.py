@@ -9,7 +9,8 @@ import numpy as np
 from decentral import NS_PER_S, AnyArray, IntArray
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
-from decentral.launch.plan.traffic import estimate_traffic, has_irregular_traffic
+from decentral.launch.experiment.traffic import has_irregular_traffic
+from decentral.launch.plan.traffic import estimate_traffic
 from decentral.network.model import without_repeats
 
 MAX_ESTIMATED_PAIRS = 10**6

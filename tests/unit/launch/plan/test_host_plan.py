@@ -24,9 +24,11 @@ from decentral.launch.hosts.requirements import (
     estimate_memory_bytes,
 )
 from decentral.launch.hosts.spread import find_eligible_hosts
+from decentral.launch.plan.compose import compose_job
 from decentral.launch.plan.plan import check_hosts, host_notes, host_tables
 from decentral.launch.plan.study import load_study_file
 from decentral.launch.plan.traffic import estimate_outgoing_bytes
+from tests.support.harness import arm, run
 
 TINY = """
 name = "tiny"
@@ -246,8 +248,23 @@ class TestFacts:
     def test_checkpoints_take_space(self, tiny: Path) -> None:
         free = estimate_disk_bytes(load_study_file(tiny).jobs[0], 4)
         assert self.problems(tiny, ["checkpoint.every=5"], disk_free=free)
-        with_checkpoints = estimate_disk_bytes(load_study_file(tiny, ["checkpoint.every=5"]).jobs[0], 4)
+        jobs = load_study_file(tiny, ["checkpoint.every=5"]).jobs
+        with_checkpoints = max(estimate_disk_bytes(job, 4) for job in jobs)
         assert self.problems(tiny, ["checkpoint.every=5"], disk_free=with_checkpoints) == []
+
+    @pytest.mark.parametrize("degree", [2, 7])
+    def test_estimate_matches_the_size_of_three_checkpoints(self, degree: int, tmp_path: Path) -> None:
+        settings = arm(
+            topology={"name": "regular", "settings": {"degree": degree}},
+            data={"name": "quadratic", "settings": {"d": 10_000, "correlation": "none", "rows": 16}},
+            network={"name": "star"},
+            checkpoint={"every": 2},
+        )
+        run(settings, tmp_path)
+        written = sum(file.stat().st_size for file in tmp_path.rglob("*") if file.is_file())
+        newest = max((tmp_path / "checkpoints").iterdir())
+        peak = written + sum(file.stat().st_size for file in newest.iterdir())
+        assert estimate_disk_bytes(compose_job(settings, 1), 8) == pytest.approx(peak, rel=0.25)
 
     def test_eligible_hosts_need_space_for_the_seed_with_most_rounds(self, tiny: Path) -> None:
         changed = ["run.max_rounds=100000", "run.time_limit_s=1000", "network.name=aws10"]

@@ -1,0 +1,87 @@
+"""Calculate how much the nodes of a job send per round, from its algorithm and its graph."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from decentral import NS_PER_S
+from decentral.launch.experiment import registry
+from decentral.launch.experiment.run import JobSpec
+from decentral.launch.experiment.schema import Arm
+
+SAMPLED_NODES = 64
+"""Traffic is averaged over at most this many nodes. That suits any graph and is cheap for 1000 nodes."""
+
+
+class RoundTraffic(NamedTuple):
+    """The traffic that a node enqueues per round, averaged over the nodes.
+
+    ``models`` is the payload size, in multiples of the model size.
+    """
+
+    messages: float
+    models: float
+
+
+def has_irregular_traffic(arm: Arm) -> bool:
+    """Return whether the arm's traffic cannot be calculated in advance, but has to be measured.
+
+    Traffic can be calculated if each round sends one fragment over each edge of the graph, or if the
+    algorithm declares how much it sends. A built-in algorithm for which neither holds sets ``volume = None``.
+    The traffic of a user's algorithm always has to be measured.
+    """
+    name = arm.algorithm.name
+    is_custom = registry.custom_module_name(name) is not None
+    return is_custom or getattr(registry.resolve("algorithm", name), "volume", ...) is None
+
+
+def must_measure_traffic(job: JobSpec) -> bool:
+    """Return whether the traffic neither follows from the graph nor is declared by the algorithm."""
+    return has_irregular_traffic(job.arm) and getattr(_build_algorithm(job), "volume", None) is None
+
+
+def calculate_traffic(job: JobSpec) -> RoundTraffic | None:
+    """Return how much a node sends per round, or None if that is unknown without running the job.
+
+    If the algorithm declares its traffic with a ``volume`` method, that method is called. Otherwise, the
+    result is based on the mean out-degree of the topology in round 0. Replies to other nodes' requests are
+    not counted.
+    """
+    n, count, topology = job.arm.nodes, job.arm.fragments.count, job.world.topology
+    algorithm = _build_algorithm(job)
+    if getattr(algorithm, "volume", None) is not None:
+        per_round = _periods_per_round(job, algorithm)
+        if per_round is None:
+            return None
+        models = float(algorithm.volume(n)) * per_round
+        return RoundTraffic(models * count, models)
+    if has_irregular_traffic(job.arm) or topology is None:
+        return None
+    sampled = range(0, n, -(-n // SAMPLED_NODES))
+    messages = sum(len(topology.targets(i, 0, k)) for i in sampled for k in range(count))
+    return RoundTraffic(messages / len(sampled), messages / (len(sampled) * count))
+
+
+def _build_algorithm(job: JobSpec) -> Any:
+    return job.world.build_algorithm(min(job.arm.train.step_counts, default=1))
+
+
+def _periods_per_round(job: JobSpec, algorithm: Any) -> float | None:
+    """Return how many times per round a node of ``algorithm`` sends, on average.
+
+    Most algorithms send once per round. An algorithm that sends on a timer has an attribute ``volume_every``,
+    which names the setting that holds the timer's period. For such an algorithm, the result is the duration
+    of a round divided by that period. It is None if the duration depends on the speed of the machine.
+    """
+    field, compute, limits = getattr(algorithm, "volume_every", None), job.world.compute, job.arm.run
+    if field is None:
+        return 1.0
+    if job.depends_on_machine_speed:
+        return None
+    if not compute.nominal_ns:  # ``match_comm`` is calling, and matches a round to one period's traffic
+        return 1.0
+    round_s = np.array([compute.nominal_duration_ns(node) for node in range(job.arm.nodes)]) / NS_PER_S
+    rounds = np.minimum(limits.max_rounds or np.inf, (limits.time_limit_s or np.inf) / round_s)
+    return float((rounds * round_s).sum() / rounds.sum()) / float(getattr(algorithm, field))
