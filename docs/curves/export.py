@@ -28,9 +28,15 @@ COLUMNS = ["time_s", "round", "final", "samples", "node_avg", "node_std", "worst
 
 
 def build_curves(run: Run) -> pd.DataFrame:
-    """Return a row for each complete evaluation of each job. A job's last row may be its final evaluation."""
-    curves, periodic = aggregate_evaluations(run), run.evaluations[~run.evaluations["final"]]
-    curves = curves.merge(periodic.groupby(JOB, observed=True)["samples"].min().reset_index(), on=JOB)
+    """Return a row for each complete evaluation of each job. A job's last row may be its final evaluation.
+
+    A node that has finished counts with its final evaluation, which may use more samples than the curve.
+    Such points are left out, so that all points of a curve use the same samples.
+    """
+    keys, periodic = [*JOB, "time_s"], run.evaluations[~run.evaluations["final"]]
+    samples = periodic.groupby(keys, observed=True)["samples"].max()
+    samples = samples[samples == samples.groupby(JOB, observed=True).transform("min")]
+    curves = aggregate_evaluations(run).merge(samples.reset_index(), on=keys)
     rows = select_final_rows(run.evaluations)
     finals = aggregate_nodes(run, rows, JOB)
     finals = join_averaged_model(run, finals[finals["complete"]], select_final_rows(run.averages), JOB)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import json
 import runpy
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 
@@ -62,7 +63,30 @@ def test_exported_curve_has_the_means_of_the_node_logs(tmp_path: Path) -> None:
 def test_only_finished_arms_have_a_final_accuracy_on_all_test_images(index: Path) -> None:
     sources = json.loads(index.read_text(encoding="utf-8"))
     for source in sources.values():
-        finals = [row for row in read_rows(index.parent / source["file"]) if row["final"] == "True"]
-        assert [row["samples"] for row in finals] == ["10000"] * source["finished"]
+        rows = read_rows(index.parent / source["file"])
+        assert [row["samples"] for row in rows if row["final"] == "True"] == ["10000"] * source["finished"]
+        # A node's accuracy is a whole number of correct images, out of the stated number.
+        correct = [float(row[name]) * int(row["samples"]) for row in rows for name in ("worst", "best")]
+        assert correct == pytest.approx([round(count) for count in correct], abs=1e-6)
     figure = runpy.run_path(str(CURVES / "draw.py"))["draw_experiment"](index.parent)
     assert len(figure.legends[0].get_texts()) == len(sources)
+
+
+def test_table_of_the_five_algorithms_matches_their_curves() -> None:
+    page, folder = (
+        (ROOT / "docs/papers/full-length.md").read_text(encoding="utf-8"),
+        CURVES / "five-algorithms",
+    )
+    for arm, source in json.loads((folder / "sources.json").read_text(encoding="utf-8")).items():
+        rows = read_rows(folder / source["file"])
+        ranges = [
+            f"{float(before['time_s']):.1f} to {float(row['time_s']):.1f} s"
+            for before, row in pairwise(rows)
+            if float(row["node_avg"]) >= 0.6
+        ]
+        last = rows[-1]
+        state = "Yes" if source["finished"] else f"No, only up to {float(last['time_s']):.1f} s"
+        cells = [arm, state, f"{float(last['round']):.0f}", ranges[0] if ranges else "Not reached"]
+        if source["finished"]:
+            cells += [f"{100 * float(last[name]):.1f}" for name in ("node_avg", "avg_model")]
+        assert f"| {' | '.join(cells)} |" in page
