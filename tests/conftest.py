@@ -225,7 +225,7 @@ def restore_test_modules() -> Iterator[None]:
         name: module for name, module in sys.modules.copy().items() if name.partition(".")[0] == "tests"
     }
     yield
-    if sys.modules.get("tests") is not before["tests"]:
+    if sys.modules.get("tests") is not before.get("tests"):
         for name in [name for name in sys.modules if name.startswith("tests.")]:
             del sys.modules[name]
         sys.modules.update(before)
