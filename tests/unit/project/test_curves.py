@@ -65,7 +65,7 @@ def test_only_finished_arms_have_a_final_accuracy_on_all_test_images(index: Path
     for source in sources.values():
         rows = read_rows(index.parent / source["file"])
         assert [row["samples"] for row in rows if row["final"] == "True"] == ["10000"] * source["finished"]
-        # A node's accuracy is a whole number of correct images, out of the stated number.
+        # A node's accuracy times the stated number of images must be an integer.
         correct = [float(row[name]) * int(row["samples"]) for row in rows for name in ("worst", "best")]
         assert correct == pytest.approx([round(count) for count in correct], abs=1e-6)
     figure = runpy.run_path(str(CURVES / "draw.py"))["draw_experiment"](index.parent)
@@ -73,10 +73,8 @@ def test_only_finished_arms_have_a_final_accuracy_on_all_test_images(index: Path
 
 
 def test_table_of_the_five_algorithms_matches_their_curves() -> None:
-    page, folder = (
-        (ROOT / "docs/papers/full-length.md").read_text(encoding="utf-8"),
-        CURVES / "five-algorithms",
-    )
+    page = (ROOT / "docs/papers/full-length.md").read_text(encoding="utf-8")
+    folder = CURVES / "five-algorithms"
     for arm, source in json.loads((folder / "sources.json").read_text(encoding="utf-8")).items():
         rows = read_rows(folder / source["file"])
         ranges = [
