@@ -30,7 +30,8 @@ class Case:
 
     Attributes:
         model: builds the module.
-        engines: the engines that must accept the model. The first one must be the default.
+        engines: the engines that must accept the model. The first one must be the default. The batched engine
+            may refuse it on a processor that rounds the model differently at each position in a stack.
         data: returns the dataset.
         loss: as in ``decentral.task``.
         augment: as in ``decentral.task``.

@@ -41,7 +41,7 @@ def test_the_comparison_notices_a_small_difference() -> None:
 
 def test_the_plain_loop_and_the_zoo_do_not_import_decentral() -> None:
     folder = Path(__file__).parent
-    files = [folder / f"{name}.py" for name in ("plain_loop", "case", "datasets", "streams")]
+    files = [folder / f"{name}.py" for name in ("plain_loop", "case", "datasets", "stacking", "streams")]
     files += folder.glob("zoo/*.py")
     allowed = {".".join(file.relative_to(folder.parents[1]).with_suffix("").parts) for file in files}
     for file in files:

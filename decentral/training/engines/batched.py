@@ -31,6 +31,8 @@ More models gain little on a CPU, because arithmetic then dominates a step of th
 """
 MAX_BATCHED_MULTIPLICATIONS = {"cpu": 10_000_000, "cuda": 1_000_000_000}
 """The number of multiplications per forward pass up to which batching is faster, by device type."""
+_TRIAL_STEPS = 2
+"""The number of steps in the trial that checks whether a model's result depends on its slot."""
 _CHECKED_SAMPLES = 256
 """The number of samples, evenly spaced over the data, on which a loss is checked to be a per-sample mean."""
 _LOSS_TOLERANCE = 1e-4
@@ -77,21 +79,11 @@ class BatchedEngine:
         """
         return self.max_models if self._device_type == "cuda" else max(2, 1 << (model_count - 1).bit_length())
 
-    def is_suitable(self, x: FloatArray, inputs: AnyArray, targets: AnyArray) -> bool:
-        """Return whether several copies of this module should be stacked and trained in one vectorized step.
+    def is_suitable(self, inputs: AnyArray) -> bool:
+        """Return whether this module is small enough for stacking to be faster, and draws no random numbers.
 
-        The conditions are:
-
-        * The module is small enough for stacking to be faster. Its size is measured in multiplications and
-          not in time, so that all hosts and runs decide alike and get bit-identical results.
-        * The module draws no random numbers, and torch can vectorize all its operations.
-        * In a short trial on this processor, a model's result does not depend on the other models in the
-          stack.
-
-        Args:
-            x: the parameter vector of a model for the trial, shape (d,).
-            inputs: the inputs of one batch, as the dataset stores them.
-            targets: the targets of that batch.
+        The size is measured in multiplications and not in time, so that all hosts and runs decide alike.
+        ``inputs`` are the inputs of one batch, as the dataset stores them.
         """
         import torch
 
@@ -108,18 +100,52 @@ class BatchedEngine:
             before = rng_fingerprint()
             self._module(self._prepare(torch.from_numpy(inputs.copy()).to(self._device)))
             uses_rng = rng_fingerprint() != before
-        if uses_rng or multiplications > MAX_BATCHED_MULTIPLICATIONS[self._device_type]:
-            return False
-        results = []
-        sgd = Sgd(lr=0.1, batch=len(inputs))
-        for order in ([0, 1, 2], [2, 0]):
-            slots = self.slots_for(len(order))
-            models = np.stack([x * np.float32(1 + index / 8) for index in order])
-            indices = np.tile(np.arange(len(inputs)), (2, slots, 1))
-            weights = np.full(indices.shape, 1 / len(inputs), dtype=np.float32)
-            self.train(models, None, (inputs[indices], targets[indices], weights), sgd)
-            results.append([models[order.index(index)].tobytes() for index in (0, 2)])
-        return results[0] == results[1]
+        return not uses_rng and multiplications <= MAX_BATCHED_MULTIPLICATIONS[self._device_type]
+
+    def find_max_models(self, x: FloatArray, inputs: AnyArray, targets: AnyArray) -> int:
+        """Return how many models can be stacked without changing a bit of their results, or 0 if too few can.
+
+        Which nodes train together depends on timing, so a result must not depend on the slot or on the size
+        of the stack. On some processors it does: MKL rounds some matrix products by the address of the
+        matrix, and torch computes the last values of a sigmoid with other code than the rest. Only some
+        values are affected, so the trial trains many models.
+
+        Args:
+            x: the parameter vector of a model, from which the models of the trial are derived.
+            inputs: the inputs of one batch, as the dataset stores them.
+            targets: the targets of that batch.
+        """
+        # Every weight gets its own factor, so that each model has other inactive ReLU units.
+        models = 2 * x * np.random.default_rng(0).random((self.max_models, x.size), dtype=np.float32)
+        expected = self._train_in_stacks(models, self.slots_for(1), inputs, targets)
+        largest = 0
+        for slots in sorted({self.slots_for(count) for count in range(3, self.max_models + 1)}):
+            # The reversed order moves every model to another slot.
+            if self._train_in_stacks(models[::-1], slots, inputs, targets)[::-1] != expected:
+                break
+            largest = slots
+        return largest
+
+    def _train_in_stacks(
+        self, models: FloatArray, slots: int, inputs: AnyArray, targets: AnyArray
+    ) -> list[tuple[bytes, ...]]:
+        """Train copies of ``models`` on one batch, ``slots`` at a time, and return the bits of each result.
+
+        A result includes the momentum, because it keeps the last digits of the gradients. Those are mostly
+        lost when a small step is added to a weight.
+        """
+        sgd = Sgd(lr=0.1, batch=len(inputs), momentum=0.3, weight_decay=0.001)
+        indices = np.tile(np.arange(len(inputs)), (_TRIAL_STEPS, slots, 1))
+        weights = np.full(indices.shape, 1 / len(inputs), dtype=np.float32)
+        models, velocities, losses = models.copy(), np.zeros_like(models), []
+        for start in range(0, len(models), slots):
+            stack = slice(start, start + slots)
+            batches = inputs[indices], targets[indices], weights  # New copies, as a module may change them.
+            losses += self.train(models[stack], velocities[stack], batches, sgd)
+        return [
+            tuple(part.tobytes() for part in result)
+            for result in zip(models, velocities, np.array(losses), strict=True)
+        ]
 
     def train(
         self,
@@ -191,7 +217,8 @@ class BatchedEngine:
 
         slots = len(tensors[-1])
         if slots not in self._recordings:
-            self._recordings[slots] = record(self._differentiate, *tensors)
+            # Tracing runs the module, which may change its input in place.
+            self._recordings[slots] = record(self._differentiate, *(tensor.clone() for tensor in tensors))
         with torch.no_grad():
             return self._recordings[slots](*tensors)
 
@@ -348,13 +375,14 @@ def try_batched_engine(
     model.load(x)
     engine = BatchedEngine(model, loss, prepare)
     positions = samples.positions_of(np.arange(batch) % len(samples))
+    inputs, targets = samples.inputs[positions], samples.labels[positions]
     try:
-        usable = engine.is_suitable(
-            x, samples.inputs[positions], samples.labels[positions]
-        ) and _is_per_sample_mean(model, samples, loss, prepare)
+        if not (engine.is_suitable(inputs) and _is_per_sample_mean(model, samples, loss, prepare)):
+            return None
+        engine.max_models = engine.find_max_models(x, inputs, targets)
     except Exception:  # torch cannot vectorize the module, or the loss needs more than one sample
         return None
-    return engine if usable else None
+    return engine if engine.max_models else None
 
 
 def _is_per_sample_mean(model: FlatModel, samples: DataSplit, loss: Loss, prepare: Prepare) -> bool:

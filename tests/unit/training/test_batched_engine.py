@@ -123,10 +123,11 @@ def test_batched_engine_matches_the_eager_engine(
         np.testing.assert_allclose(together[i].x, learner.x, rtol=1e-3, atol=1e-5)
 
 
-def uses_batched_engine(network: Callable[[], nn.Module]) -> bool:
-    inputs = np.random.default_rng(0).standard_normal((64, 20)).astype(np.float32)
-    arrays = {"train_inputs": inputs, "train_labels": np.arange(64) % 4}
-    arrays |= {"test_inputs": inputs, "test_labels": np.arange(64) % 4}
+def load_network(network: Callable[[], nn.Module]) -> LoadedTorchTask:
+    """Return a task that trains ``network`` without compiling it, on 20 features and 4 classes."""
+    inputs = np.random.default_rng(0).standard_normal((256, 20)).astype(np.float32)
+    arrays = {"train_inputs": inputs, "train_labels": np.arange(256) % 4}
+    arrays |= {"test_inputs": inputs, "test_labels": np.arange(256) % 4}
     shapes = tuple((name, tuple(value.shape)) for name, value in network().named_parameters())
     task = LoadedTorchTask(
         name="own",
@@ -137,7 +138,11 @@ def uses_batched_engine(network: Callable[[], nn.Module]) -> bool:
         batch=64,
     )
     task.compiled = False
-    return isinstance(task.learner(np.arange(64), Sgd(lr=0.1, batch=8)), BatchedLearner)
+    return task
+
+
+def uses_batched_engine(network: Callable[[], nn.Module]) -> bool:
+    return isinstance(load_network(network).learner(np.arange(64), Sgd(lr=0.1, batch=8)), BatchedLearner)
 
 
 def test_only_small_deterministic_models_are_batched() -> None:
@@ -153,3 +158,56 @@ def test_number_of_batched_models_is_padded_to_a_power_of_two() -> None:
     model = FlatModel(lambda: nn.Linear(2, 2), (("weight", (2, 2)), ("bias", (2,))))
     engine = BatchedEngine(model, nn.functional.cross_entropy, nn.Identity())
     assert [engine.slots_for(count) for count in (1, 2, 3, 4, 5, 16, 17)] == [2, 2, 4, 4, 8, 16, 32]
+
+
+@pytest.mark.parametrize(
+    ("smallest_stack", "slot", "lanes"), [(2, 1, None), (4, 0, None), (16, 0, 8), (32, 31, 16), (64, 0, 32)]
+)
+def test_one_changed_bit_in_a_gradient_limits_the_stack_or_turns_batching_off(
+    smallest_stack: int, slot: int, lanes: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The simulated processor rounds one slot differently, in every stack of at least a certain size."""
+    compute = BatchedEngine._gradients
+
+    def compute_with_other_rounding(engine: BatchedEngine, *tensors: torch.Tensor) -> list[torch.Tensor]:
+        losses, weight, bias = compute(engine, *tensors)
+        if len(losses) >= smallest_stack:
+            bias[slot] = torch.nextafter(bias[slot], torch.tensor(1.0))
+        return [losses, weight, bias]
+
+    monkeypatch.setattr(BatchedEngine, "_gradients", compute_with_other_rounding)
+    task = load_network(lambda: nn.Linear(20, 4))
+    learner = task.learner(np.arange(64), Sgd(lr=0.1, batch=8))
+    assert (learner.lanes if isinstance(learner, BatchedLearner) else None) == lanes
+
+
+@pytest.mark.parametrize("width", [5, 10, 25, 50])
+def test_a_sigmoid_is_batched_only_if_the_groups_do_not_matter(width: int) -> None:
+    """torch computes the last values of a sigmoid with other code, which rounds some of them differently."""
+    task = load_network(lambda: nn.Sequential(nn.Linear(20, width), nn.Sigmoid(), nn.Linear(width, 4)))
+    sgd = Sgd(lr=0.5, batch=2)
+    assert isinstance(make_learners(task, sgd)[0], EagerLearner) or (
+        train_groups(task, sgd, [[i] for i in range(NODES)])
+        == train_groups(task, sgd, [[0, 1], [2, 3], [4]])
+        == train_groups(task, sgd, [[1, 0], [3, 2], [4]])
+        == train_groups(task, sgd, [range(NODES)])
+    )
+
+
+class ShiftsItsInput(nn.Linear):
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return super().forward(inputs.sub_(1))
+
+
+def test_a_module_that_changes_its_input_does_so_once_in_the_first_step() -> None:
+    """The first step of each stack size is traced and then replayed."""
+    task = load_network(lambda: ShiftsItsInput(20, 4))
+    learners = [task.learner(np.arange(8), Sgd(lr=0.1, batch=8)) for _ in range(NODES)]
+    for learner in learners:
+        learner.x[:] = task.initial(0)
+    weight, bias = np.split(task.initial(0), [80])
+    inputs = np.random.default_rng(0).standard_normal((8, 20))
+    outputs = torch.from_numpy((inputs - 1) @ weight.reshape(4, 20).T + bias)
+    expected = nn.functional.cross_entropy(outputs, torch.arange(8) % 4).item()
+    losses = learners[0].train_together(learners, 1, [rng(i) for i in range(NODES)])
+    assert losses == pytest.approx([expected] * NODES, rel=1e-5)
