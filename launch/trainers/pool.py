@@ -17,6 +17,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from multiprocessing.connection import wait
 from pathlib import Path
 from selectors import EVENT_READ
@@ -217,6 +218,8 @@ class _Job:
         evaluations: the replies to recent evaluation requests, or None if the pool does not reuse replies.
         listener: the socket on which the job's nodes connect.
         error: if not empty, all further requests of the job fail with this message.
+        places: a serial number for each node that trains several times per round. It selects the node's
+            trainer.
     """
 
     announcement: AddJob
@@ -227,6 +230,7 @@ class _Job:
     evaluations: EvaluationCache[TrainerReply] | None
     listener: socket.socket | None = None
     error: str = ""
+    places: dict[int, int] = field(default_factory=dict)
 
 
 class _PendingRequest(NamedTuple):
@@ -275,6 +279,7 @@ class TrainerPool:
         self._trainers: list[_TrainerProcess] = []
         self._waiting: deque[_PendingRequest] = deque()
         self._last_trainer: dict[tuple[int, int], _TrainerProcess] = {}
+        self._places = count()
 
     def serve(self) -> None:
         """Handle the parent process's commands and the nodes' training and evaluation requests.
@@ -417,7 +422,11 @@ class TrainerPool:
         with suppress(EOFError):
             request = channel.receive()
             if (job := self._jobs.get(request.job)) is not None:
-                batch_key = (job.batch_key, request.steps) if isinstance(request, Train) else None
+                batch_key = None
+                if isinstance(request, Train):
+                    batch_key = (job.batch_key, request.steps)
+                    if request.steps_done and request.node not in job.places:
+                        job.places[request.node] = next(self._places)
                 self._answer_or_queue(_PendingRequest(channel, request, job, batch_key))
                 return
         self._waiting = deque(pending for pending in self._waiting if pending.channel is not channel)
@@ -486,16 +495,25 @@ class TrainerPool:
         training requests of a round. If the node's optimizer state cannot be moved between processes, the
         node must stay with that process for the whole job. An evaluation waits while another process
         computes the same result.
+
+        Nodes that train several times per round are spread evenly over the processes, unless their models are
+        batched. Otherwise, the first process to become idle would start the next round of every node, and
+        would have to finish all these rounds alone.
         """
         request, job = pending.request, pending.job
         if trainer.device not in job.devices:
             return False
         if pending.evaluation_key is not None:
             return not any(pending.repeats(other.work[0]) for other in self._trainers if other.work)
-        if not isinstance(request, Train) or not (request.steps_done or not job.trainer.resumable):
+        if not isinstance(request, Train):
             return True
-        previous = self._last_trainer.get((request.job, request.node))
-        return previous is trainer or previous not in self._trainers
+        if request.steps_done or not job.trainer.resumable:
+            previous = self._last_trainer.get((request.job, request.node))
+            return previous is trainer or previous not in self._trainers
+        if request.node in job.places and job.trainer.max_batched == 1:
+            eligible = [other for other in self._trainers if other.device in job.devices]
+            return trainer is eligible[job.places[request.node] % len(eligible)]
+        return True
 
     def _forward_reply(self, trainer: _TrainerProcess) -> None:
         """Receive the reply of a training process, and forward each node's result to that node."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -155,6 +156,32 @@ def test_trainer_survives_a_node_that_dies_during_training(sockets: Path, tmp_pa
         assert answer.losses[0] > 0
         living.kill_and_wait()
         assert pool.poll_exit() is None
+
+
+@pytest.mark.parametrize("trainers", [2, 3])
+def test_nodes_that_train_twice_per_round_use_all_trainers(
+    sockets: Path, tmp_path: Path, trainers: int
+) -> None:
+    """The requests come one at a time, so the first trainer is always idle and could take them all."""
+    task = {"name": "tests.support.failing_tasks:ReportsProcess", "partition": {"name": "iid"}}
+    spec = compose_job(arm(**SETTINGS | {"data": task}), 1)
+    with closing(TrainerPoolHandle([])) as pool:
+        learning, _ = pool.load(1, spec.world, serialize(spec.training), {})
+        learning.connection.job, learning.connection.address = 1, pool_address(sockets)
+        pool.request(ServeJob(1, pool_address(sockets), trainers, tmp_path / "log", None))
+
+        def train_two_rounds(channel) -> None:
+            learners = [learning.learner(node) for node in range(6)]
+            for round_ in (1, 2):
+                rngs = [spec.world.seeds.rng("test", node, round_) for node in range(6)]
+                pids = [learners[node].train(1, rngs[node]) for _ in range(2) for node in range(6)]
+            channel.send(TrainerReply(tuple(pids)))
+
+        nodes = fork(train_two_rounds, REQUESTS, FROM_TRAINER)
+        pids = nodes.channel.receive().losses
+        nodes.kill_and_wait()
+    assert pids[:6] == pids[6:]
+    assert list(Counter(pids[:6]).values()) == [6 // trainers] * trainers
 
 
 def test_trainers_release_the_models_of_finished_jobs(processes: ClusterExecutor, tmp_path: Path) -> None:

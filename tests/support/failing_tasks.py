@@ -86,6 +86,23 @@ class Deadly(Quadratic):
 
 
 @dataclass(frozen=True, kw_only=True)
+class ReportsProcess(Quadratic):
+    """A quadratic task whose training loss is the ID of the process that trains."""
+
+    def load(self) -> LoadedQuadratic:
+        loaded = super().load()
+        learner = loaded.learner
+
+        def reporting(shard: IntArray, sgd: Sgd) -> QuadraticLearner:
+            instance = learner(shard, sgd)
+            instance.train = lambda steps, rng, poll=None: float(os.getpid())  # type: ignore[method-assign]
+            return instance
+
+        loaded.learner = reporting  # type: ignore[method-assign]
+        return loaded
+
+
+@dataclass(frozen=True, kw_only=True)
 class Moving(Digits):
     """A digits task that simulates two GPUs but computes on the CPU.
 
