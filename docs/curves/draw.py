@@ -19,7 +19,7 @@ TARGET_PERCENT = {"five-algorithms": 60}
 def draw_experiment(folder: Path) -> Figure:
     """Draw the accuracy of the nodes and of the averaged model. The legend marks unfinished arms."""
     sources = json.loads((folder / "sources.json").read_text(encoding="utf-8"))
-    labels = [arm + " (unfinished)" * (not source["finished"]) for arm, source in sources.items()]
+    labels = [arm + " (partial)" * (not source["finished"]) for arm, source in sources.items()]
     styles = list(assign_styles(labels).values())
     x, x_label = ("round", "round") if folder.name in OVER_ROUNDS else ("time_s", "emulated time (s)")
     figure, panels = new_figure(len(PANELS))
