@@ -19,6 +19,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.colors import to_hex, to_rgb
 from matplotlib.figure import Figure
+from matplotlib.legend import Legend
 from matplotlib.lines import Line2D
 from matplotlib.ticker import MaxNLocator
 
@@ -64,6 +65,7 @@ _RC: Any = {
     "svg.hashsalt": "decentral",
     "svg.fonttype": "path",
 }
+_MISSING_GLYPH_WARNING = "Glyph .* missing from|Matplotlib currently does not support"
 _NO_FONT_NOTE = (
     "No installed font has some of these characters. #N is the position of a name in the experiment.\n"
     "Use the SVG figure, or install a font such as Noto Sans CJK or Symbola and write the report again."
@@ -397,9 +399,22 @@ def add_arm_legend(figure: Figure, styles: Sequence[ArmStyle]) -> None:
         columns = (
             len(handles) if sum(lengths) <= _LEGEND_ROW_WIDTH else max(1, _LEGEND_ROW_WIDTH // max(lengths))
         )
-        figure.legend(
-            handles=handles, loc="outside upper left", ncols=columns, columnspacing=1.4, handlelength=2.2
-        )
+        # The count of characters is only a first guess, because letters such as M and W are wide.
+        while True:
+            legend = figure.legend(
+                handles=handles, loc="outside upper left", ncols=columns, columnspacing=1.4, handlelength=2.2
+            )
+            if columns <= 1 or _fits_width(legend, figure):
+                return
+            legend.remove()
+            columns -= 1
+
+
+def _fits_width(legend: Legend, figure: Figure) -> bool:
+    """Return whether ``legend`` ends before the right edge of ``figure``."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", _MISSING_GLYPH_WARNING)  # encode_figure chooses the fonts later.
+        return bool(legend.get_window_extent().x1 <= figure.bbox.x1)
 
 
 def add_patch_legend(figure: Figure, handles: Sequence[Any], columns: int | None = None) -> None:
@@ -443,7 +458,7 @@ def encode_figure(figure: Figure, kind: Format) -> bytes:
     with mpl.rc_context(_RC), warnings.catch_warnings():
         if lacks_glyphs:
             mpl.rcParams["svg.fonttype"] = "none"
-            warnings.filterwarnings("ignore", "Glyph .* missing from|Matplotlib currently does not support")
+            warnings.filterwarnings("ignore", _MISSING_GLYPH_WARNING)
         layout = figure.get_layout_engine()
         if layout is not None:
             # Compute the layout here. Otherwise, savefig would draw everything twice, once only for the

@@ -12,6 +12,7 @@ from xml.etree import ElementTree
 import pandas as pd
 import pytest
 from matplotlib.figure import Figure
+from matplotlib.image import imread
 
 import decentral
 from decentral.launch.cli.output import show_comparison
@@ -105,6 +106,14 @@ def test_long_names_are_shortened_and_stay_distinct() -> None:
     assert make_label("中" * 30) == "中" * 10 + "…" + "中" * 10
     names = ["a" * 30 + middle + "b" * 30 for middle in "12"] + ["a b", "a  b", "c"]
     assert [label.partition(" #")[2] for label in make_unique_labels(names)] == ["1", "2", "3", "4", ""]
+
+
+def test_a_legend_with_wide_letters_is_not_cut_off() -> None:
+    names = ["WWWWWWWWWWWW", "MMMMMMMMMMMM", "MOMENTUM WARM", "DOWN ADAMW"]
+    figure = legend_of(names)
+    pixels = imread(io.BytesIO(encode_figure(figure, "png")))
+    assert [text.get_text() for legend in figure.legends for text in legend.texts] == names
+    assert pixels[:, -6:].min() == 1.0  # The right margin is white.
 
 
 @pytest.mark.slow
