@@ -28,6 +28,7 @@ from rich.text import Text
 
 from decentral.errors import PreflightError
 from decentral.launch.progress.job_length import JobLength
+from decentral.launch.progress.pace import RecentPace, Work
 from decentral.launch.run_folder.folder import RunFolder
 from decentral.system import enable_redrawing
 from decentral.training.interfaces import Scores
@@ -301,6 +302,7 @@ class Progress:
         self._selected = JobProgress("", 0, 0, 0)  # a placeholder until the first job starts
         self.brief: TerminalSummary | None = None
         """The summary of the report for the terminal, once the report is written."""
+        self._pace = RecentPace()
         self._initial_views = list(views)
         self._views = list(views)
 
@@ -321,7 +323,7 @@ class Progress:
         ``nodes`` is one node count for all jobs, or one count per job. ``max_rounds`` is the highest round
         that a node is expected to reach, or 0 if that is unknown.
         """
-        self.started_s = self.now()
+        self.started_s, self._pace = self.now(), RecentPace()
         sizes = [nodes] * len(jobs) if isinstance(nodes, int) else nodes
         self.jobs = {job: self._create_job(*job, n, max_rounds) for job, n in zip(jobs, sizes, strict=True)}
         node_range = " to ".join(map(str, sorted({min(sizes, default=0), max(sizes, default=0)})))
@@ -518,22 +520,29 @@ class Progress:
     def format_remaining(self) -> str:
         """Format the estimated time left, as in ``about 0:01:20 left``, or return "" if it is unknown.
 
-        The estimate assumes that the remaining local steps take as long as those since the run was started or
-        resumed. If jobs can stop at the target, it assumes that the remaining jobs run all their rounds.
+        The estimate assumes that running jobs keep the recent pace. Waiting jobs may belong to other arms, so
+        it assumes the average pace since the run was started or resumed for them. If jobs can stop at the
+        target, it assumes that the remaining jobs run all their rounds.
         """
         new_rounds = [
             (job, job.rounds.total() - job.rounds_before_resume) for job in self.jobs.values() if job.rounds
         ]
-        if sum(rounds / job.nodes for job, rounds in new_rounds) < 1:  # So far, start-up dominates.
+        work = Work(
+            elapsed_s=self.now() - self.started_s,
+            rounds=sum(rounds / job.nodes for job, rounds in new_rounds),
+            steps=sum(rounds * job.length.steps for job, rounds in new_rounds),
+        )
+        if work.rounds < 1:  # So far, start-up dominates.
             return ""
-        if (remaining_steps := self._count_remaining_steps()) in (0, inf):
+        running_steps, waiting_steps = self._count_remaining_steps()
+        if running_steps + waiting_steps in (0, inf):
             return ""
-        new_steps = sum(rounds * job.length.steps for job, rounds in new_rounds)
-        left = format_duration((self.now() - self.started_s) * remaining_steps / new_steps)
-        return f"{'at most ' * self.jobs_may_stop}about {left} left"
+        left_s = running_steps * self._pace.measure_seconds_per_step(work)
+        left_s += waiting_steps * work.elapsed_s / work.steps
+        return f"{'at most ' * self.jobs_may_stop}about {format_duration(left_s)} left"
 
-    def _count_remaining_steps(self) -> float:
-        """Return the local steps that the run's jobs are still expected to take, or inf if that is unknown.
+    def _count_remaining_steps(self) -> tuple[float, float]:
+        """Return the local steps left for the running jobs and for the waiting jobs, or inf if unknown.
 
         Until its evaluations predict its length, a job is expected to be as long as another job of its arm.
         If nothing else is known, it is expected to be as long as the average finished job.
@@ -544,13 +553,17 @@ class Progress:
         examples = [job for job in self.running_jobs() if job.projected_rounds]
         examples += [] if self.jobs_may_stop else finished
         rounds_by_arm = {job.arm: job.count_expected_rounds() for job in examples}
-        steps = 0.0
+        running_steps = waiting_steps = 0.0
         for job in jobs:
             if job.ended_s is None:
                 like_others = 0 if job.projected_rounds else rounds_by_arm.get(job.arm, 0)
                 total_steps = (like_others or job.count_expected_rounds()) * job.length.steps or usual_steps
-                steps += max(0.0, total_steps - job.rounds.total() * job.length.steps)
-        return steps
+                steps = max(0.0, total_steps - job.rounds.total() * job.length.steps)
+                if job.state == "running":
+                    running_steps += steps
+                else:
+                    waiting_steps += steps
+        return running_steps, waiting_steps
 
     def _end_stall(self, job: JobProgress, worker: int) -> None:
         if (stall := job.stalls.pop(worker, None)) is not None:

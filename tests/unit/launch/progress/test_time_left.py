@@ -102,6 +102,54 @@ def test_rounds_from_before_a_resume_do_not_count_as_new_work() -> None:
     assert display.format_remaining() == "about 0:08:30 left"  # 19 + 83 rounds of 5 s each
 
 
+def run_rounds(display: Progress, clock: ManualClock, rounds: range, seconds_each: float) -> str:
+    """Finish ``rounds``, ask for the time left after each as a view does, and return the last answer."""
+    for round_ in rounds:
+        advance(display, clock, round_, seconds_each)
+        left = display.format_remaining()
+    return left
+
+
+@pytest.mark.parametrize(
+    ("before_s", "after_s", "left"),
+    [(360.0, 30.0, "about 2:30:00 left"), (30.0, 360.0, "about 30:00:00 left")],
+)
+def test_the_estimate_follows_a_change_of_pace(before_s: float, after_s: float, left: str) -> None:
+    """Another program stops or starts to use the cores after round 10, and 300 rounds remain at the end."""
+    clock = ManualClock()
+    display = start(clock, a=JobLength(350, 350))
+    run_rounds(display, clock, range(1, 11), before_s)
+    assert run_rounds(display, clock, range(11, 51), after_s) == left
+
+
+def test_one_slow_round_does_not_set_the_pace() -> None:
+    clock = ManualClock()
+    display = start(clock, a=JobLength(30, 30))
+    run_rounds(display, clock, range(1, 20), 1000.0)
+    assert (
+        run_rounds(display, clock, range(20, 21), 1800.0) == "about 3:00:00 left"
+    )  # like the last 10 rounds
+
+
+def test_waiting_jobs_are_estimated_with_the_average_pace() -> None:
+    clock = ManualClock()
+    display = start(clock, slow=JobLength(50, 50), fast=JobLength(60, 60), waiting=JobLength(60, 60))
+    run_rounds(display, clock, range(1, 51), 180.0)
+    display.job_ended("slow", 1, "done", "")
+    display.job_started("fast", 1, 2, 0)
+    # 10 rounds of one minute, and 60 rounds of two minutes
+    assert run_rounds(display, clock, range(1, 51), 60.0) == "about 2:10:00 left"
+
+
+def test_the_estimate_recovers_after_a_job_restarts_on_another_host() -> None:
+    clock = ManualClock()
+    display = start(clock, a=JobLength(100, 100))
+    run_rounds(display, clock, range(1, 41), 60.0)
+    display.job_moved("a", 1, "the host was lost")
+    display.job_started("a", 1, 2, 0)
+    assert run_rounds(display, clock, range(1, 21), 60.0) == "about 1:20:00 left"
+
+
 def test_a_round_limit_caps_the_projection() -> None:
     display = start(ManualClock(), a=JobLength(40, 40, time_limit_s=100.0))
     display.evaluated(0, 10, {"acc": 0.5}, 10.0)
