@@ -520,9 +520,10 @@ class Progress:
     def format_remaining(self) -> str:
         """Format the estimated time left, as in ``about 0:01:20 left``, or return "" if it is unknown.
 
-        The estimate assumes that running jobs keep the recent pace. Waiting jobs may belong to other arms, so
-        it assumes the average pace since the run was started or resumed for them. If jobs can stop at the
-        target, it assumes that the remaining jobs run all their rounds.
+        The estimate assumes that running jobs keep the recent pace. Waiting jobs may belong to other arms.
+        Once a job has finished, they are therefore expected to have the average pace since the run was
+        started or resumed. If jobs can stop at the target, the remaining jobs are expected to run all their
+        rounds.
         """
         new_rounds = [
             (job, job.rounds.total() - job.rounds_before_resume) for job in self.jobs.values() if job.rounds
@@ -537,8 +538,10 @@ class Progress:
         running_steps, waiting_steps = self._count_remaining_steps()
         if running_steps + waiting_steps in (0, inf):
             return ""
-        left_s = running_steps * self._pace.measure_seconds_per_step(work)
-        left_s += waiting_steps * work.elapsed_s / work.steps
+        recent_step_s = self._pace.measure_seconds_per_step(work)
+        has_finished_job = any(job.state == "done" for job, _ in new_rounds)
+        waiting_step_s = work.elapsed_s / work.steps if has_finished_job else recent_step_s
+        left_s = running_steps * recent_step_s + waiting_steps * waiting_step_s
         return f"{'at most ' * self.jobs_may_stop}about {format_duration(left_s)} left"
 
     def _count_remaining_steps(self) -> tuple[float, float]:

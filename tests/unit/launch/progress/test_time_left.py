@@ -115,9 +115,9 @@ def run_rounds(display: Progress, clock: ManualClock, rounds: range, seconds_eac
     [(360.0, 30.0, "about 2:30:00 left"), (30.0, 360.0, "about 30:00:00 left")],
 )
 def test_the_estimate_follows_a_change_of_pace(before_s: float, after_s: float, left: str) -> None:
-    """Another program stops or starts to use the cores after round 10, and 300 rounds remain at the end."""
+    """Another program stops or starts to use the cores after round 10, and 100 + 200 rounds remain."""
     clock = ManualClock()
-    display = start(clock, a=JobLength(350, 350))
+    display = start(clock, a=JobLength(150, 150), waiting=JobLength(200, 200))
     run_rounds(display, clock, range(1, 11), before_s)
     assert run_rounds(display, clock, range(11, 51), after_s) == left
 
@@ -131,7 +131,7 @@ def test_one_slow_round_does_not_set_the_pace() -> None:
     )  # like the last 10 rounds
 
 
-def test_waiting_jobs_are_estimated_with_the_average_pace() -> None:
+def test_waiting_jobs_have_the_average_pace_once_a_job_has_finished() -> None:
     clock = ManualClock()
     display = start(clock, slow=JobLength(50, 50), fast=JobLength(60, 60), waiting=JobLength(60, 60))
     run_rounds(display, clock, range(1, 51), 180.0)
