@@ -71,7 +71,9 @@ def export_curves(run: Run, folder: Path) -> None:
         if sources.get(job.arm, {}).get("finished"):
             print(f"{job.arm}: keeping the finished curve; to replace it, remove its entry from {index}")
             continue
-        curve = curves[(curves["arm"] == job.arm) & (job.complete | ~curves["final"])]
+        curve = curves[curves["arm"] == job.arm]
+        if not job.complete:  # The averaged model is evaluated later than the nodes.
+            curve = curve[~curve["final"] & curve["avg_model"].notna()]
         if job.folder is not None and len(curve):
             file = f"{Path(job.folder).parts[0]}.csv"
             curve[COLUMNS].to_csv(folder / file, index=False, float_format="%.6g", lineterminator="\n")

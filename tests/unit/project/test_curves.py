@@ -88,3 +88,13 @@ def test_table_of_the_five_algorithms_matches_their_curves() -> None:
         if source["finished"]:
             cells += [f"{100 * float(last[name]):.1f}" for name in ("node_avg", "avg_model")]
         assert f"| {' | '.join(cells)} |" in page
+
+
+def test_table_of_mosaic_with_non_iid_data_matches_its_curves() -> None:
+    page = (ROOT / "docs/papers/full-length.md").read_text(encoding="utf-8")
+    folder = CURVES / "mosaic-fig8-non-iid"
+    for arm, source in json.loads((folder / "sources.json").read_text(encoding="utf-8")).items():
+        last = read_rows(folder / source["file"])[-1]
+        cells = [arm, "Yes" if source["finished"] else "No", last["round"], f"{int(last['samples']):,}"]
+        cells += [f"{100 * float(last[name]):.1f}" for name in ("node_avg", "node_std", "avg_model")]
+        assert f"| {' | '.join(cells)} |" in page
