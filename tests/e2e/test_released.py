@@ -13,7 +13,6 @@ import pkgutil
 import re
 import shutil
 import sys
-import tarfile
 import tomllib
 from collections.abc import Iterator, Mapping
 from enum import Enum
@@ -40,6 +39,7 @@ from tests.released.store import (
     list_parameter_names,
 )
 from tests.support.paths import ROOT
+from tests.support.released_runs import unpack
 from tests.support.user_programs import PROGRAM, run_command
 
 pytestmark = pytest.mark.timeout(900)
@@ -55,12 +55,6 @@ rounding noise, which AdamW scales up to full steps.
 IMPORTS = tomllib.loads((ROOT / "tests" / "released" / "imports.toml").read_text(encoding="utf-8"))
 SHARED = ROOT.parent / "shared" / "released"
 needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="there is no ../shared/released")
-
-
-def unpack(release: str, folder: Path) -> Path:
-    with tarfile.open(ROOT / "tests" / "released" / f"{release}.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
-    return folder
 
 
 def read_manifest(run: Path) -> dict[str, Any]:

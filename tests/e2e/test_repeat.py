@@ -7,7 +7,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ import pytest
 
 from tests.support.folder_hosts import Lab
 from tests.support.paths import ROOT
+from tests.support.released_runs import unpack
 from tests.support.user_programs import ENVIRONMENT, PROGRAM
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -279,8 +279,7 @@ def test_classes_from_a_script_are_repeated_where_possible(tmp_path: Path) -> No
 
 
 def test_a_released_run_says_which_module_it_needs(tmp_path: Path) -> None:
-    with tarfile.open(ROOT / "tests" / "released" / "4ed473b.tar.xz") as archive:
-        archive.extractall(tmp_path / "old", filter="data")
+    unpack("4ed473b", tmp_path / "old")
     output = call(tmp_path, "repeat", "old/own", *QUIET, code=2)
     assert "has no copy of your module my_file, and the module was not found" in output
     (tmp_path / "my_file.py").write_text("edited = True")
@@ -288,8 +287,7 @@ def test_a_released_run_says_which_module_it_needs(tmp_path: Path) -> None:
 
 
 def test_a_released_run_without_modules_is_repeated(tmp_path: Path) -> None:
-    with tarfile.open(ROOT / "tests" / "released" / "4cd385f7.tar.xz") as archive:
-        archive.extractall(tmp_path / "old", filter="data")
+    unpack("4cd385f7", tmp_path / "old")
     run, manifest = tmp_path / "old" / "all", read_manifest(tmp_path / "old" / "all")
     manifest["jobs"] = [job for job in manifest["jobs"] if job["arm"] in ("dpsgd", "divshare")]
     (run / "manifest.json").write_text(json.dumps(manifest))
