@@ -295,10 +295,9 @@ def max_path_length() -> int | None:
 
 
 def find_permission_problem(path: str, *, own_group: bool = False) -> str | None:
-    """Return the reason why another user could modify ``path``, or None if none could.
+    """Return the reason why no code may be loaded from ``path``, or None (see ``probe.check_permissions``).
 
-    With ``own_group``, a group-writable folder counts as safe if this user owns it. On Windows, the result is
-    always None, because access control lists are not inspected.
+    On Windows, the result is always None, because access control lists are not inspected.
     """
     from decentral.launch.hosts import probe
 

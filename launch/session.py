@@ -198,6 +198,8 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
         parent.write_json("resolved.json", experiment.resolved())  # also syncs the new folder's entry
         return RunFolder(parent.path / TUNING)
 
+    if warning := find_user_modules(experiment.arms).find_permission_warning():
+        display.note(f"WARNING: {warning}")
     _check_code_cache(study.jobs, display)
     with _start_agents_early(study.jobs, options, display) as cluster:
         check_with_data(study, executor)
@@ -224,8 +226,7 @@ def _may_compile(specs: Sequence[JobSpec]) -> bool:
 def _check_code_cache(specs: Sequence[JobSpec], display: Progress) -> None:
     """Warn if other users could tamper with this machine's cache of compiled training code.
 
-    The check also makes the cache private and removes unsafe files. It is skipped if no job in ``specs`` may
-    compile code.
+    The check is skipped if no job in ``specs`` may compile code.
     """
     if _may_compile(specs) and (warning := secure_cache(code_folder())) is not None:
         display.note(f"WARNING: {warning}")

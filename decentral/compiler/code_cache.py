@@ -6,45 +6,38 @@ On Windows, permissions are not checked. The default cache is in the user's prof
 from __future__ import annotations
 
 import os
-import stat
 import tempfile
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
-from decentral.launch.hosts.probe import find_permission_problem, find_status_problem
-from decentral.system import HAS_POSIX_PERMISSIONS, open_directly
+from decentral.launch.hosts.probe import find_status_problem
+from decentral.system import HAS_POSIX_PERMISSIONS, find_permission_problem, open_directly
 
 _DIGEST_BYTES = 32
 
 
 def secure_cache(folder: Path | None) -> str | None:
-    """Make the cache of compiled code in ``folder`` private, and remove files that other users can change.
+    """Return a warning if the cache of compiled code in ``folder`` cannot be used, and otherwise None.
 
-    Returns:
-        A warning for the user, or None if there is nothing to report.
+    A folder that is shared with a group needs no warning, because ``load_entry`` checks each file.
     """
-    if folder is None or not HAS_POSIX_PERMISSIONS:
+    if folder is None:
         return None
-    if (reason := _make_private(folder)) is not None:
-        return (
-            f"the cache of compiled code is not used, because {reason}. Training steps are compiled again in "
-            f"every run. Set DECENTRAL_CACHE to a folder that only you can change"
-        )
-    removed = 0
-    for path in folder.glob("*.o"):
-        with suppress(OSError):  # another run has removed it, or the disk is read-only
-            if find_status_problem(str(path), path.lstat()) is not None:
-                path.unlink()
-                removed += 1
-    if removed:
-        return f"{folder} had compiled code that other users could change. It is removed and compiled again"
-    return None
+    reason = find_permission_problem(str(folder))
+    if reason is None and folder.exists() and not os.access(folder, os.X_OK):
+        reason = f"you have no access to {folder}"
+    if reason is None:
+        return None
+    return (
+        f"the cache of compiled code is not used, because {reason}. Training steps are compiled again in "
+        f"every run. Set DECENTRAL_CACHE to a folder that only you can change"
+    )
 
 
 def load_entry(path: Path) -> bytes | None:
     """Return the content of a cache entry, or None if it is missing, unreadable, damaged or not trusted."""
-    if _make_private(path.parent) is not None:
+    if find_permission_problem(str(path.parent)) is not None:
         return None
     try:
         # The open file is checked, so nobody can replace it between the check and the read.
@@ -60,7 +53,7 @@ def load_entry(path: Path) -> bytes | None:
 def store_entry(path: Path, content: bytes) -> None:
     """Write a cache entry that only this user can access. If that fails, the next run compiles again."""
     folder = path.parent
-    if _make_private(folder) is not None:
+    if find_permission_problem(str(folder)) is not None:
         return
     with suppress(OSError):
         for missing in [parent for parent in reversed(folder.parents) if not parent.exists()]:
@@ -73,24 +66,6 @@ def store_entry(path: Path, content: bytes) -> None:
             Path(temporary).replace(path)
         finally:
             Path(temporary).unlink(missing_ok=True)
-
-
-def _make_private(folder: Path) -> str | None:
-    """Restrict the cache ``folder`` to its owner (mode 0700) if it belongs to this user.
-
-    Parent folders keep their mode even if the user's group can write to them, because they may be shared on
-    purpose. This is safe, because ``load_entry`` also checks the permissions of each file that it opens.
-
-    Returns:
-        The reason why the folder still cannot be trusted, or None if it can be trusted.
-    """
-    if not HAS_POSIX_PERMISSIONS:
-        return None
-    with suppress(OSError):  # it does not exist yet, or the disk is read-only
-        status = folder.lstat()  # the target of a link may be used for other things
-        if stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and status.st_mode & 0o777 != 0o700:
-            folder.chmod(0o700)
-    return find_permission_problem(str(folder), own_group=True)
 
 
 def _hash(path: Path, content: bytes) -> bytes:

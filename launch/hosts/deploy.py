@@ -130,6 +130,7 @@ class DeploymentPlan:
         problems: the reasons why the plan cannot be carried out, one message each.
         platform: the host's system and Python version.
         extras: further packages that the experiment imports and the host still lacks, or None.
+        warning: a message if a group can change the host's folder, or None.
     """
 
     host: Host
@@ -140,6 +141,7 @@ class DeploymentPlan:
     problems: Sequence[str]
     platform: Platform
     extras: ExtraPackages | None = None
+    warning: str | None = None
 
 
 def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: Software) -> DeploymentPlan:
@@ -199,7 +201,9 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     needed_bytes = _PIP_BYTES if pip else software.package_bytes * 9 // 8 if PACKAGES in copies else 0
     needed_bytes += 0 if extras is None else total_file_bytes(extras.files) * 9 // 8
     problems += _find_obstacles(kind, folder, missing, needed_bytes, facts)
-    return DeploymentPlan(host, paths, copies, pip, versions, problems, host_platform, extras)
+    return DeploymentPlan(
+        host, paths, copies, pip, versions, problems, host_platform, extras, facts.get("permission_warning")
+    )
 
 
 def _plan_data(
@@ -572,6 +576,9 @@ def _map_hosts(function: Callable[[Host], T], hosts: Sequence[Host]) -> dict[str
 
 def _describe_plans(plans: Sequence[DeploymentPlan], software: Software) -> Iterator[str]:
     """Yield messages that tell the user what is about to be copied or installed."""
+    shared = next((plan for plan in plans if plan.warning), None)
+    if shared is not None and shared.warning != software.user_modules.find_permission_warning():
+        yield f"WARNING: on {shared.host.name}: {shared.warning}"
     for label in (CODE, PACKAGES):
         if names := [plan.host.name for plan in plans if label in plan.copies]:
             size = f": {software.package_bytes >> 20} MiB each" if label == PACKAGES else ""

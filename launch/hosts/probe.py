@@ -373,28 +373,66 @@ def absolute_path(path: str) -> str:
     return os.path.join("/", os.path.expanduser("~"), os.path.expanduser(path))
 
 
-def find_permission_problem(path: str, *, own_group: bool = False) -> str | None:
-    """Return the reason why another user (other than root) could modify ``path``, or None if none could.
+class Permissions(NamedTuple):
+    """Who besides this user and root can change a path.
 
-    ``path`` need not exist yet. All folders above it are checked too. A parent folder with the sticky bit,
-    such as ``/tmp``, counts as safe, because other users cannot replace this user's files there. With
-    ``own_group``, a group-writable folder also counts as safe if this user owns it.
+    Attributes:
+        problem: the reason why no code may be loaded from the path, or None.
+        warning: a message that names the outermost folder that this user shares with a group, or None.
     """
-    current, sticky = os.path.realpath(path), 0
-    while True:
+
+    problem: str | None = None
+    warning: str | None = None
+
+
+def check_permissions(path: str) -> Permissions:
+    """Check who can change ``path``, which need not exist yet, or a folder above it.
+
+    This is the one rule for modules, caches and host folders:
+
+    * Nothing may be writable by everybody, except for a parent folder with the sticky bit, such as ``/tmp``.
+    * Write access for a group causes a warning, unless the group is the user's private group.
+    * Nothing may belong to another user, unless ``path`` is in a folder that this user shares with a group.
+    """
+    target = Path(os.path.realpath(path))
+    warning = None
+    other_owner = None
+    in_project_folder = False
+    for current in (target, *target.parents):
         try:
-            status = os.stat(current)
+            status = current.stat()
         except FileNotFoundError:  # it will be created later
-            pass
+            continue
         except OSError as error:  # includes loops of symbolic links
-            return f"cannot access {current}: {error.strerror}"
-        else:
-            group = 0o020 if own_group and status.st_uid == os.geteuid() else 0
-            if reason := find_status_problem(current, status, 0o022 if status.st_mode & sticky else group):
-                return reason
-        if current == "/":
-            return None
-        current, sticky = os.path.dirname(current), 0o1000
+            return Permissions(f"cannot access {current}: {error.strerror}")
+        other_owner = other_owner or find_status_problem(str(current), status, allowed=0o022)
+        if status.st_mode & stat.S_IWOTH:
+            if current == target or not status.st_mode & stat.S_ISVTX:
+                return Permissions(f"everybody may write to {current} (mode {status.st_mode & 0o7777:04o})")
+        elif _is_shared_with_group(status):
+            warning = f"{current} is group-writable, so the group's members can change code that you run"
+            in_project_folder |= status.st_gid in (os.getegid(), *os.getgroups())
+    return Permissions(None if in_project_folder else other_owner, warning)
+
+
+def _is_shared_with_group(status: os.stat_result) -> bool:
+    """Return whether a group other than the user's private group can write to the file with ``status``."""
+    import grp  # Windows does not have these modules
+    import pwd
+
+    if not status.st_mode & stat.S_IWGRP:
+        return False
+    try:
+        user = pwd.getpwuid(os.geteuid()).pw_name
+        group = grp.getgrgid(status.st_gid)
+    except KeyError:  # in a container, the IDs may have no names
+        return status.st_gid != os.geteuid()
+    return {group.gr_name, *group.gr_mem} != {user}
+
+
+def find_permission_problem(path: str, *, own_group: bool = False) -> str | None:
+    """Return the reason why ``check_permissions`` refuses ``path``, or None. ``own_group`` has no effect."""
+    return check_permissions(path).problem
 
 
 def find_status_problem(path: str, status: os.stat_result, allowed: int = 0) -> str | None:
@@ -404,7 +442,8 @@ def find_status_problem(path: str, status: os.stat_result, allowed: int = 0) -> 
     """
     if status.st_uid not in (0, os.geteuid()):
         return f"{path} belongs to another user (uid {status.st_uid})"
-    if status.st_mode & 0o022 & ~allowed:
+    mode = status.st_mode & ~allowed
+    if mode & stat.S_IWOTH or (mode & stat.S_IWGRP and _is_shared_with_group(status)):
         return f"other users may write to {path} (mode {status.st_mode & 0o7777:04o})"
     return None
 
@@ -510,6 +549,7 @@ def look(request: dict[str, Any]) -> dict[str, Any]:
         user = getpass.getuser()
     except (KeyError, OSError):  # the user ID has no name
         user = str(os.getuid())
+    permissions = check_permissions(folder)
     environments = os.listdir(folder) if os.path.isdir(folder) and os.access(folder, os.R_OK) else []
     return {
         **collect_facts(Path(folder)),
@@ -520,7 +560,8 @@ def look(request: dict[str, Any]) -> dict[str, Any]:
         "modules": [name for name in request["modules"] if importlib.util.find_spec(name) is not None],
         "markers": _describe_python(),
         "folder": folder,
-        "unsafe": find_permission_problem(folder),
+        "unsafe": permissions.problem,
+        "permission_warning": permissions.warning,
         "unwritable": unwritable,
         "sees_code": has_code(request["files"]),
         "has_code": has_code({f"{folder}/code-{request['hash']}": chain(*request["files"].values())}),

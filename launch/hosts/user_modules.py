@@ -31,8 +31,9 @@ from decentral.launch.hosts.imports import (
     use_folders,
 )
 from decentral.launch.hosts.opened_files import watch_opened_files
-from decentral.launch.hosts.probe import hash_files
+from decentral.launch.hosts.probe import check_permissions, hash_files
 from decentral.launch.run_folder.code_copies import CODE_FOLDER, read_user_code
+from decentral.system import HAS_POSIX_PERMISSIONS
 
 SEARCH_VARIABLE = "DECENTRAL_MODULES"
 """The environment variable that gives an agent the folders of the user's modules, as an ordered JSON list."""
@@ -88,6 +89,14 @@ class UserModules:
     def manifest_entries(self) -> dict[str, dict[str, str | None]]:
         """The folder and the hash of each module, for the run's manifest (the record of what was run)."""
         return {module.name: {"folder": str(module.root), "hash": module.digest} for module in self.modules}
+
+    def find_permission_warning(self) -> str | None:
+        """Return a warning if a group can change one of the modules, and otherwise None."""
+        if not HAS_POSIX_PERMISSIONS:
+            return None
+        paths = (f"{folder}/{name}" for folder, names in self.files.items() for name in names)
+        warnings = (check_permissions(path).warning for path in paths if path.endswith(".py"))
+        return next(filter(None, warnings), None)
 
 
 NO_USER_MODULES = UserModules()

@@ -34,6 +34,7 @@ LINUX_PATHS = (
     "unit/launch/hosts/test_doctor.py",
     "unit/launch/hosts/test_extra_packages.py",
     "unit/launch/hosts/test_other_platforms.py",
+    "unit/launch/hosts/test_permissions.py",
     "unit/launch/hosts/test_slurm.py",
     "unit/launch/hosts/test_transfer.py",
     "unit/launch/hosts/test_user_modules.py",

@@ -57,16 +57,15 @@ def test_the_cache_is_private_under_any_umask(tmp_path: Path, umask: int) -> Non
     assert run_program(folder) == CACHED
 
 
-def test_a_cache_made_under_umask_002_is_repaired_once(entry: Path) -> None:
+def test_other_files_in_the_cache_folder_are_left_alone(entry: Path) -> None:
     folder = entry.parent
-    for path, mode in ((folder.parent, 0o775), (folder, 0o775), (entry, 0o664)):
+    users_file = folder / "solver.o"
+    users_file.write_text("mine")
+    for path, mode in ((folder.parent, 0o775), (folder, 0o775), (users_file, 0o666)):
         path.chmod(mode)
-    assert str(folder) in str(secure_cache(folder))
-    assert run_program(folder) == COMPILED
     assert secure_cache(folder) is None
-    assert run_program(folder, 3.0) == COMPILED
-    assert read_modes(entry) == (0o700, 0o600)
-    assert folder.parent.stat().st_mode & 0o777 == 0o775
+    assert run_program(folder) == CACHED
+    assert read_modes(users_file) == (0o775, 0o666)
 
 
 @pytest.mark.parametrize(

@@ -325,8 +325,8 @@ class TestTrust:
     def test_a_folder_that_others_can_write_is_refused(self, lab: Lab) -> None:
         host = lab.host("h1")
         (place,) = lab.deploy(host)
-        os.chmod(place.folder, 0o770)
-        with pytest.raises(PreflightError, match=r"^host h1: other users could change .*mode 0770"):
+        os.chmod(place.folder, 0o777)
+        with pytest.raises(PreflightError, match=r"^host h1: other users could change .*mode 0777"):
             lab.deploy(host)
 
     def test_paths_that_other_users_could_modify_are_reported(self, tmp_path: Path) -> None:

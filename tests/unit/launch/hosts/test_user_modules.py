@@ -85,6 +85,12 @@ def test_built_in_components_need_no_user_modules(experiment_folder: Path) -> No
     assert str(experiment_folder) not in sys.path
 
 
+def test_modules_with_the_modes_of_umask_002_are_accepted(experiment_folder: Path) -> None:
+    experiment_folder.chmod(0o775)
+    (experiment_folder / "my_rumor.py").chmod(0o664)
+    assert user_modules.find_user_modules(load_arms(experiment_folder)).imports == ("my_rumor",)
+
+
 def test_modules_in_a_world_writable_folder_are_rejected(experiment_folder: Path) -> None:
     experiment_folder.chmod(0o777)
     with pytest.raises(ConfigError, match=r"module my_rumor is in .*chmod go-w"):
