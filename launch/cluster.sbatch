@@ -15,6 +15,7 @@
 #SBATCH --nodes=3
 #SBATCH --time=04:00:00
 #SBATCH --output=decentral-%j.log
+#SBATCH --open-mode=append
 # Use all cores. The experiment's nodes are spread over the hosts in proportion to their cores.
 #SBATCH --exclusive
 # Use all memory, instead of the site's default amount.

@@ -141,7 +141,7 @@ def _unpack(code: UserCode, parent: Path) -> Iterator[Path]:
         for folder in (*code.list_folders(base), base / (code.working_folder or "")):
             folder.mkdir(parents=True, exist_ok=True)
         code.write(base)
-        for path in base.rglob("*"):  # modules that the user's group can change are not imported
+        for path in base.rglob("*"):  # whatever the umask, no other user may change the modules
             path.chmod(0o700)
         base.chmod(0o700)
         yield base

@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from decentral.files.atomic_write import write_atomically
+from decentral.files.atomic_write import check_replaceable, make_write_error, write_atomically
+from decentral.launch.hosts.probe import can_claim, claim_folder
 from decentral.results.metrics import select_curve_rows, select_last_per_round
 from decentral.results.read import DAMAGED, JOB, RECORDED_PREFIX, Job, Run, read_run
 from decentral.results.recorded import join_rounds
@@ -48,7 +49,7 @@ def export_decentralizepy(folder: Path, out: Path) -> list[str]:
 
     Raises:
         ConfigError: ``folder`` is not a run folder.
-        PreflightError: a file cannot be written. The message names its path.
+        PreflightError: a file cannot be written, or would replace a file that is not from an export.
     """
     run = read_run(Path(folder))
     notes: list[str] = []
@@ -68,8 +69,20 @@ def export_decentralizepy(folder: Path, out: Path) -> list[str]:
         for rank, series in enumerate(nodes):
             content = json.dumps(series).encode()
             for destination in (Path(out, arm, seed), Path(out, seed, label)):
-                write_atomically(destination / "machine0" / f"{rank}_results.json", content)
+                _write_result(destination / "machine0" / f"{rank}_results.json", content)
     return list(dict.fromkeys(notes))
+
+
+def _write_result(path: Path, content: bytes) -> None:
+    """Write a node's file, but never replace results of DecentralizePy itself, which have the same names."""
+    if can_claim(path.parent):
+        try:
+            claim_folder(path.parent)
+        except OSError as error:
+            raise make_write_error(path, error) from error
+    else:
+        check_replaceable(path, content)
+    write_atomically(path, content)
 
 
 def _convert_metrics(run: Run, job: Job, evaluations: pd.DataFrame, notes: list[str]) -> pd.DataFrame:

@@ -773,10 +773,11 @@ def read_run(folder: Path, only: tuple[str, int] | None = None) -> Run:
     """
     folder = Path(folder)
     manifest, resolved = (read_json(folder / name) for name in ("manifest.json", "resolved.json"))
-    if not manifest and not resolved:
+    # Other programs use these file names too, and a report must not replace the files in their folders.
+    if not {"v", "jobs"} <= manifest.keys() and not {"arms", "seeds"} <= resolved.keys():
         raise ConfigError(
-            f"{folder} is not a run folder: it contains neither manifest.json nor resolved.json; list your "
-            "runs with decentral runs, and add --out DIR if they are in another folder"
+            f"{folder} is not a run folder: it contains neither manifest.json nor resolved.json of a run; "
+            "list your runs with decentral runs, and add --out DIR if they are in another folder"
         )
     reader = _Reader(folder)
     settings = {arm["name"]: arm for arm in resolved.get("arms", [])}

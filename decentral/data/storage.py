@@ -20,6 +20,7 @@ import numpy as np
 from decentral import AnyArray
 from decentral.errors import PreflightError
 from decentral.files.names import list_files
+from decentral.launch.hosts.probe import claim_folder, remove_if_owned
 from decentral.system import find_c_function, lock_file, retry_while_in_use
 
 
@@ -115,7 +116,7 @@ def load_cached_arrays(
         key: the name of the cache entry, such as ``cifar10-v1``. It must identify both the content and the
             version of the arrays, so change the key whenever you change ``build``.
         build: a function that returns the arrays by name. It is called at most once per key and cache folder,
-            by one process while the others wait.
+            by one process while the others wait. Without file locks, several processes may call it.
 
     Raises:
         PreflightError: the cache is damaged or cannot be written, for example on a full disk. The message
@@ -123,7 +124,10 @@ def load_cached_arrays(
     """
     folder = cache_folder() / key
     if not folder.is_dir():
-        with file_lock(folder.parent / f".{key}.lock"):
+        with file_lock(folder.parent / f".{key}.lock") as locked:
+            if locked:  # so these folders were left by killed processes
+                for leftover in folder.parent.glob(f".{key}.*.tmp"):
+                    remove_if_owned(leftover)
             if not folder.is_dir():
                 _write_arrays(folder, dict(build()))
     try:
@@ -138,19 +142,23 @@ def load_cached_arrays(
 def _write_arrays(folder: Path, arrays: dict[str, AnyArray | ChunkedArray]) -> None:
     """Create ``folder`` atomically with one npy file per array. Then clear ``arrays`` to free its memory."""
     with explain_write_errors(folder.parent):
-        for leftover in folder.parent.glob(f".{folder.name}.*.tmp"):  # left by a killed process
-            shutil.rmtree(leftover)
         scratch = Path(tempfile.mkdtemp(prefix=f".{folder.name}.", suffix=".tmp", dir=folder.parent))
         try:
+            claim_folder(scratch)
+            entry = scratch / "new"
+            entry.mkdir(0o700)
             for name, array in arrays.items():
-                with (scratch / f"{name}.npy").open("wb") as file:
+                with (entry / f"{name}.npy").open("wb") as file:
                     if isinstance(array, ChunkedArray):
                         array.save(file)
                     else:
                         np.save(file, np.ascontiguousarray(array), allow_pickle=False)
                     file.flush()
                     os.fsync(file.fileno())
-            retry_while_in_use(lambda: scratch.rename(folder))
+            retry_while_in_use(lambda: entry.rename(folder))
+        except OSError:
+            if not folder.is_dir():  # without a lock, another process may have finished first
+                raise
         finally:
             shutil.rmtree(scratch, ignore_errors=True)
     # Return the memory to the system. With raised malloc thresholds, freed arrays would stay in the heap, and
@@ -210,15 +218,21 @@ def explain_write_errors(folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def file_lock(path: Path) -> Iterator[None]:
+def file_lock(path: Path) -> Iterator[bool]:
     """Hold an exclusive lock on the file ``path``, waiting as long as another process holds it.
 
     The kernel releases the lock if its holder dies. The file is never removed. Otherwise, one process could
     lock the removed file while another locks a new file of the same name.
+
+    Yields:
+        Whether the lock is held. On a file system without locks, other processes may run the block too.
     """
     with explain_write_errors(path.parent):
         path.parent.mkdir(0o775, parents=True, exist_ok=True)  # compiled code is kept below the cache folder
         file = path.open("ab")
     with file:
-        lock_file(file.fileno())
-        yield
+        locked = False
+        with suppress(OSError):
+            lock_file(file.fileno())
+            locked = True
+        yield locked

@@ -46,6 +46,27 @@ def write_atomically(
         raise make_write_error(path, error, extra_hint) from error
 
 
+def check_replaceable(path: Path, *signatures: bytes) -> None:
+    """Check that the output file ``path`` is missing, or that its content proves that decentral wrote it.
+
+    Raises:
+        PreflightError: the file is not empty, and contains none of the ``signatures``.
+    """
+    try:
+        if not os.path.lexists(path):
+            return
+        if path.is_file():
+            content = path.read_bytes()
+            if not content or any(signature in content for signature in signatures):
+                return
+    except OSError as error:
+        raise make_write_error(path, error) from error
+    raise PreflightError(
+        f"{path} already exists and may be your own file, so it is not replaced; move it away, or choose "
+        "another place for the output"
+    )
+
+
 def make_synced_folder(folder: Path) -> None:
     """Create ``folder`` and its missing parents, and sync them so that they survive a power cut.
 

@@ -127,7 +127,7 @@ def convert(
     out = out or Path(f"{config.stem}.toml")
     files = {out: converted.toml, out.with_suffix(".hosts"): "".join(f"{host}\n" for host in converted.hosts)}
     for path, text in files.items():
-        if text and path.exists():
+        if text and (path.exists() or path.is_symlink()):
             raise ConfigError(
                 format_problem("--out", path, "the file already exists", "remove it, or choose another name")
             )

@@ -213,6 +213,7 @@ def _examine_hosts(
     eligible_hosts = check_hosts(study.jobs, hosts)
     if write_network is not None:
         measured_network.check_hosts(hosts)
+        measured_network.check_output(write_network)
     software = Software(
         find_user_modules(run.arm for run in study.jobs), data_source=data_folder() if send_data else None
     )

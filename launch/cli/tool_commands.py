@@ -111,6 +111,7 @@ def theory(
 
     This command does not train any model.
     """
+    from decentral.files.atomic_write import check_replaceable, write_atomically
     from decentral.launch.theory import evaluate_theorems, format_theorem_rows, plot_theorem
     from decentral.results.style import encode_figure
 
@@ -118,8 +119,11 @@ def theory(
         typer.echo(theorem.title)
         print_table(["", theorem.x, "theorem", f"measured: {theorem.y}"], format_theorem_rows(theorem))
         if figures is not None:
-            figures.mkdir(parents=True, exist_ok=True)
-            (figures / f"theory_{theorem.name}.svg").write_bytes(encode_figure(plot_theorem(theorem), "svg"))
+            path = figures / f"theory_{theorem.name}.svg"
+            content = encode_figure(plot_theorem(theorem), "svg")
+            signature = b"<!-- Drawn by decentral theory. -->\n"
+            check_replaceable(path, signature, content)
+            write_atomically(path, content, signature)
 
 
 @handle_errors()

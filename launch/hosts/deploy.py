@@ -38,7 +38,7 @@ from packaging.utils import canonicalize_name
 
 from decentral.errors import PreflightError, join_with_and
 from decentral.launch.hosts import remote
-from decentral.launch.hosts.hosts import DEFAULT_FOLDER, Host, HostKind
+from decentral.launch.hosts.hosts import Host, HostKind
 from decentral.launch.hosts.packages import (
     NOT_NEEDED,
     ExtraPackages,
@@ -51,7 +51,7 @@ from decentral.launch.hosts.packages import (
 )
 from decentral.launch.hosts.probe import folder_identity
 from decentral.launch.hosts.requirements import find_version_mismatches
-from decentral.launch.hosts.software import CHECK, Software, launcher_data_folders
+from decentral.launch.hosts.software import CHECK, SENT_DATA_FOLDER, Software, list_data_folders
 from decentral.launch.hosts.transfer import Files, copy_files
 from decentral.launch.hosts.user_modules import folder_variables
 from decentral.launch.hosts.wheels import DownloadFailed, Platform, WheelDownloader, pin_wheel
@@ -63,9 +63,13 @@ CODE, PACKAGES, EXTRAS, DATASETS = "the code", "the environment", "the experimen
 
 MAX_PARALLEL_HOSTS = 32
 _PIP_TIMEOUT_S = 3600.0
-_PIP_BYTES = 3 << 30
+_PIP_CPU_BYTES = 2 << 30
+_PIP_CUDA_BYTES = 8 << 30
+"""With torch's CUDA build, the packages take over 5 GiB. Their downloads need space at the same time."""
 _LOCK_TIMEOUT_S = 3600.0
 """How long to wait for the lock on a host's folder. Another run may be copying packages over a slow link."""
+_WITHOUT_FILE_LOCK = threading.Lock()
+"""Hosts whose folders cannot be locked take turns, because they may share one folder."""
 _SAME_PYTHON_HINT = (
     f"install python3.{sys.version_info[1]} on the host, or set python = ... for the host to a Python that "
     "has the packages"
@@ -156,6 +160,7 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     if copied:
         code, module_folders = f"{folder}/code-{software.hash}", ()
         if not facts["has_code"]:
+            code = f"{folder}/{_choose_name(f'code-{software.hash}', facts)}"
             copies[CODE] = code, software.files
     packages, pip = None, False
     versions = {name: version for name, version in facts["packages"].items() if name in software.versions}
@@ -171,7 +176,7 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
             hint = "install them, or remove python for this host to get a new environment"
             problems.append(f"python = {host.python} lacks {', '.join(missing)}; {hint}")
     elif versions != software.versions:
-        name = software.environment_name(facts["soabi"], facts["libc"])
+        name = _choose_name(software.environment_name(facts["soabi"], facts["libc"]), facts)
         packages = f"{folder}/{name}"
         versions = software.versions  # pip installs the same releases, but perhaps other builds
         pip = not compatible and name not in facts["environments"]
@@ -182,7 +187,7 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     extras, extras_problems = _plan_extras(kind, host, facts, needs, compatible=compatible)
     extras_folder, problems = None, [*problems, *extras_problems]
     if extras is not None:
-        name = extras.folder_name(facts["soabi"], facts["libc"])
+        name = _choose_name(extras.folder_name(facts["soabi"], facts["libc"]), facts)
         extras_folder = f"{folder}/{name}"
         if name in facts["environments"]:
             extras = None
@@ -198,12 +203,21 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
         facts["executable"], code, folder, packages, data, cache, module_folders, copied, extras_folder
     )
     missing = [*copies, *([PACKAGES] if pip else [])]
-    needed_bytes = _PIP_BYTES if pip else software.package_bytes * 9 // 8 if PACKAGES in copies else 0
-    needed_bytes += 0 if extras is None else total_file_bytes(extras.files) * 9 // 8
-    problems += _find_obstacles(kind, folder, missing, needed_bytes, facts)
+    obstacles = list(_find_obstacles(kind, folder, missing, facts))
+    problems += obstacles or _check_disk_space(facts, software, extras, pip=pip, copy=PACKAGES in copies)
     return DeploymentPlan(
         host, paths, copies, pip, versions, problems, host_platform, extras, facts.get("permission_warning")
     )
+
+
+def _choose_name(name: str, facts: Mapping[str, Any]) -> str:
+    """Return ``name``, or another name if a folder that decentral may not fill has that name on the host.
+
+    Earlier releases did not mark their folders. Their complete environments are used, but never changed.
+    """
+    while name in facts.get("not_owned", ()) and name not in facts["environments"]:
+        name += "-new"
+    return name
 
 
 def _plan_data(
@@ -211,11 +225,11 @@ def _plan_data(
 ) -> tuple[str | None, dict[str, tuple[str, Files]]]:
     """Return the folder of the datasets on ``host`` or None, and the copy that fills it if one is needed."""
     if host.data is None and software.data_source is not None:
-        source, target = str(software.data_source.resolve()), f"{facts['folder']}/data"
+        source, target = str(software.data_source.resolve()), f"{facts['folder']}/{SENT_DATA_FOLDER}"
         if facts["source"] is not None and facts["source"] == folder_identity(source):
             return source, {}
         return target, {DATASETS: (target, {str(software.data_source): None})}
-    candidates = (host.data, *launcher_data_folders(), f"{host.folder or DEFAULT_FOLDER}/data")
+    candidates = (host.data, *list_data_folders(host))
     return next((facts["data"][name] for name in candidates if name in facts["data"]), None), {}
 
 
@@ -260,12 +274,12 @@ def _plan_extras(
 
 
 def _find_obstacles(
-    kind: HostKind, folder: str, missing: Sequence[str], needed_bytes: int, facts: Mapping[str, Any]
+    kind: HostKind, folder: str, missing: Sequence[str], facts: Mapping[str, Any]
 ) -> Iterator[str]:
     """Yield the reasons why decentral cannot use ``folder`` on a host, or cannot copy files into it.
 
-    ``missing`` names the things to copy, such as code or packages. ``needed_bytes`` is the disk space that
-    the packages need. ``facts`` describes the host (see ``probe.look``).
+    ``missing`` names the things to copy, such as code or packages. ``facts`` describes the host (see
+    ``probe.look``).
     """
     if facts["unsafe"]:
         hint = "run chmod go-w on it if it is yours, or set folder for this host"
@@ -280,9 +294,30 @@ def _find_obstacles(
         return
     if ":" in folder:
         yield f"the folder {folder} has a colon in its name, which Python's search path does not allow"
+
+
+def _check_disk_space(
+    facts: Mapping[str, Any], software: Software, extras: ExtraPackages | None, *, pip: bool, copy: bool
+) -> Iterator[str]:
+    """Yield a message if a host lacks the space for its packages.
+
+    ``pip`` and ``copy`` say how the host gets the packages that decentral requires, if it lacks them.
+    """
+    needed_bytes = 0 if extras is None else total_file_bytes(extras.files) * 9 // 8
+    hint = "free space, or set folder or python for this host"
+    if pip and "torch" in software.versions and not facts.get("cpu_index"):
+        needed_bytes += _PIP_CUDA_BYTES
+        hint += (
+            ". If the host needs no CUDA, set extra-index-url = https://download.pytorch.org/whl/cpu in its "
+            f"pip configuration. The packages then need {_PIP_CPU_BYTES >> 20} MiB"
+        )
+    elif pip:
+        needed_bytes += _PIP_CPU_BYTES
+    elif copy:
+        needed_bytes += software.package_bytes * 9 // 8
     if facts["disk_free"] < needed_bytes:
-        free = f"{needed_bytes >> 20} MiB, but {folder} has only {facts['disk_free'] >> 20} MiB free"
-        yield f"its packages need {free}; free space, or set folder or python for this host"
+        free = f"{facts['folder']} has only {facts['disk_free'] >> 20} MiB free"
+        yield f"its packages need {needed_bytes >> 20} MiB, but {free}; {hint}"
 
 
 def _parse_version(version: str) -> list[int]:
@@ -433,12 +468,31 @@ class _Deployment:
 
     def run(self) -> list[str]:
         """Copy and install everything that the host lacks, and return messages for the user."""
-        plan, name, paths = self.plan, self.plan.host.name, self.plan.paths
+        paths = self.plan.paths
+        targets: list[str | None] = [target for target, _ in self.plan.copies.values()]
+        if self.plan.pip:
+            targets.append(paths.packages)
         # Other runs, and hosts that share this folder, take the same lock. Whoever comes later finds the
         # files already there.
-        self.connection.ask(
-            "use", _LOCK_TIMEOUT_S, folder=paths.folder, used=paths.deployed_folders, fill=True
+        answer = self.connection.ask(
+            "use",
+            _LOCK_TIMEOUT_S,
+            folder=paths.folder,
+            used=paths.deployed_folders,
+            fill=True,
+            targets=targets,
         )
+        if answer["locked"]:
+            return self._fill_folders()
+        self.report_progress(
+            f"host {self.plan.host.name}: {paths.folder} has no file locks, so start no other run on this "
+            "host until the copy has finished"
+        )
+        with _WITHOUT_FILE_LOCK:
+            return self._fill_folders()
+
+    def _fill_folders(self) -> list[str]:
+        plan, name, paths = self.plan, self.plan.host.name, self.plan.paths
         messages, start_s = [], time.monotonic()
         # An edited file of the code may have its old size and timestamp.
         sent_bytes = {

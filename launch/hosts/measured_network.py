@@ -8,11 +8,18 @@ from pathlib import Path
 from typing import Any
 
 from decentral.errors import ConfigError, format_problem
-from decentral.files.atomic_write import write_atomically
+from decentral.files.atomic_write import check_replaceable, write_atomically
 from decentral.launch.hosts.doctor import Findings
 from decentral.launch.hosts.hosts import Hosts
 from decentral.launch.hosts.placement import usable_cores
 from decentral.network import tcp
+
+_HEADER = "# Measured by decentral doctor between the hosts of"
+
+
+def check_output(path: Path) -> None:
+    """Raise a ``PreflightError`` if ``path`` holds anything but an earlier measurement."""
+    check_replaceable(path, _HEADER.encode())
 
 
 def check_hosts(hosts: Hosts) -> None:
@@ -53,6 +60,7 @@ def write_network_file(path: Path, findings: Findings, hosts: Hosts) -> None:
     Raises:
         PreflightError: the file cannot be written.
     """
+    check_output(path)
     write_atomically(path, "".join(f"{line}\n" for line in _format_lines(findings, hosts)).encode())
 
 
@@ -91,7 +99,7 @@ def _format_lines(findings: Findings, hosts: Hosts) -> Iterator[str]:
         ]
         return "\n".join(["[", *(f"  {json.dumps(row)}," for row in rows), "]"])
 
-    yield f"# Measured by decentral doctor between the hosts of {hosts.source}."
+    yield f"{_HEADER} {hosts.source}."
     yield "# Bandwidths include packet headers, as network.tcp = true does."
     yield f"uplink_mbps = {json.dumps(host_bandwidths(0))}"
     yield f"downlink_mbps = {json.dumps(host_bandwidths(1))}"

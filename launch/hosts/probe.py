@@ -11,6 +11,7 @@ requests ``use``, ``receive``, ``precompile`` and ``install`` change files on th
 
 from __future__ import annotations
 
+import errno
 import getpass
 import hashlib
 import hmac
@@ -448,6 +449,60 @@ def find_status_problem(path: str, status: os.stat_result, allowed: int = 0) -> 
     return None
 
 
+OWNER_FILE = ".decentral-owned"
+"""The file that proves that decentral has created a folder, and may replace or delete its content."""
+
+
+def format_ownership(folder: str | Path) -> bytes:
+    """Return the content of ``OWNER_FILE``. It names the folder, so a renamed copy belongs to the user."""
+    name = os.path.basename(folder)
+    return os.fsencode(f"decentral created the folder {name}, and may replace or delete its content.\n")
+
+
+def is_owned(folder: str | Path) -> bool:
+    """Return whether ``claim_folder`` has marked ``folder``."""
+    try:
+        return Path(folder, OWNER_FILE).read_bytes() == format_ownership(folder)
+    except OSError:
+        return False
+
+
+def can_claim(folder: str | Path) -> bool:
+    """Return whether ``folder`` is missing, is empty or already belongs to decentral."""
+    try:
+        with os.scandir(folder) as entries:
+            return all(entry.name == OWNER_FILE for entry in entries) or is_owned(folder)
+    except OSError:
+        return not os.path.lexists(folder)
+
+
+def claim_folder(folder: str | Path) -> None:
+    """Create ``folder`` if necessary, and mark it as a folder whose content belongs to decentral.
+
+    Raises:
+        OSError: the folder cannot be written, or holds files and has no mark.
+    """
+    if not can_claim(folder):
+        raise OSError(errno.EEXIST, "decentral did not create this folder; move it away", str(folder))
+    if not is_owned(folder):
+        os.makedirs(folder, exist_ok=True)
+        Path(folder, OWNER_FILE).write_bytes(format_ownership(folder))
+
+
+def remove_if_owned(folder: str | Path) -> None:
+    """Delete ``folder`` if it belongs to decentral. If that fails, a later call deletes the rest."""
+    if os.path.islink(folder) or not is_owned(folder):
+        return
+    with suppress(OSError):
+        Path(folder, READY_FILE).unlink(missing_ok=True)
+        for path in Path(folder).iterdir():
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            elif path.name != OWNER_FILE:
+                path.unlink(missing_ok=True)
+        shutil.rmtree(folder)
+
+
 def hash_files(files: Mapping[str, Iterable[str]]) -> str:
     """Return a hash of the names and contents of ``files``.
 
@@ -477,8 +532,8 @@ def folder_identity(folder: str) -> list[int] | None:
 
 
 COPY_CHUNK_BYTES = 1 << 20
-_PARTIAL_FILE = ".decentral-partial"
-"""The name of a file until it has arrived completely. The next copy into the folder replaces a leftover."""
+_PARTIAL_PREFIX = ".decentral-partial-"
+"""The beginning of a file's name until the file has arrived completely."""
 
 
 class FileEntry(NamedTuple):
@@ -550,7 +605,7 @@ def look(request: dict[str, Any]) -> dict[str, Any]:
     except (KeyError, OSError):  # the user ID has no name
         user = str(os.getuid())
     permissions = check_permissions(folder)
-    environments = os.listdir(folder) if os.path.isdir(folder) and os.access(folder, os.R_OK) else []
+    copies = _list_copies(folder)
     return {
         **collect_facts(Path(folder)),
         "user": user,
@@ -565,10 +620,32 @@ def look(request: dict[str, Any]) -> dict[str, Any]:
         "unwritable": unwritable,
         "sees_code": has_code(request["files"]),
         "has_code": has_code({f"{folder}/code-{request['hash']}": chain(*request["files"].values())}),
-        "environments": [name for name in environments if os.path.exists(f"{folder}/{name}/{READY_FILE}")],
+        "environments": [path.name for path in copies if os.path.exists(path / READY_FILE)],
+        "not_owned": [path.name for path in copies if not can_claim(path)],
+        "cpu_index": _has_cpu_index(),
         "data": {name: absolute_path(name) for name in request["data"] if os.path.isdir(absolute_path(name))},
         "source": None if request["source"] is None else folder_identity(request["source"]),
     }
+
+
+def _list_copies(folder: str) -> list[Path]:
+    """Return the paths in ``folder`` that are named like copies of code or packages, whoever created them."""
+    names = os.listdir(folder) if os.path.isdir(folder) and os.access(folder, os.R_OK) else []
+    return [Path(folder, name) for name in names if name.startswith(("code-", "env-"))]
+
+
+def _has_cpu_index() -> bool:
+    """Return whether pip's settings name a source of torch's CPU build, such as ``.../whl/cpu``.
+
+    The settings are read directly, because this Python may not have pip.
+    """
+    settings = [os.environ.get(f"PIP_{name}", "") for name in ("INDEX_URL", "EXTRA_INDEX_URL", "FIND_LINKS")]
+    user_folder = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
+    files = [f"{folder}/pip.conf" for folder in ("/etc", "/etc/xdg/pip", "~/.pip", f"{user_folder}/pip")]
+    for file in (*files, os.environ.get("PIP_CONFIG_FILE", os.devnull)):
+        with suppress(OSError):
+            settings += Path(absolute_path(file)).read_text(encoding="utf-8", errors="replace").splitlines()
+    return any(re.match(r"[^#;]*\bcpu\b", setting) for setting in settings)
 
 
 def _describe_python() -> dict[str, str]:
@@ -602,23 +679,37 @@ def use(request: dict[str, Any]) -> dict[str, Any]:
     * ``used``: the folders to mark.
     * ``fill``: whether files are about to be copied into ``folder``. If so, ``folder`` is created and locked
       until this process ends, so that two runs do not write to it at once.
+    * ``targets``: the folders that are about to be filled, if any. See ``claim_folder``.
+
+    Returns:
+        A dictionary whose key ``locked`` says whether ``folder`` was locked. Some file systems have no locks.
     """
     folder = request["folder"]
+    locked = False
     if request["fill"]:
         import fcntl  # Windows does not have this module
 
-        os.umask(os.umask(0o077) | 0o022)  # other users must not be able to change the copies
+        os.umask(os.umask(0o077) | 0o002)
         os.makedirs(folder, mode=0o700, exist_ok=True)
-        fcntl.flock(os.open(os.path.join(folder, ".lock"), os.O_CREAT | os.O_RDWR, 0o600), fcntl.LOCK_EX)
+        lock = os.open(os.path.join(folder, ".lock"), os.O_CREAT | os.O_RDWR, 0o660)
+        with suppress(OSError):
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            locked = True
+        os.umask(os.umask(0o077) | 0o022)  # other users must not be able to change the copies
+    for target in request.get("targets", ()):
+        claim_folder(target)
+        if locked:  # otherwise, another run may still be writing these files
+            for leftover in Path(target).glob(f"{_PARTIAL_PREFIX}*"):
+                leftover.unlink()
     for path in request["used"]:
         if path.startswith(folder):
             with suppress(OSError):  # the folder does not exist yet, or is read-only
                 os.utime(path)
-    for entry in os.scandir(folder) if os.path.isdir(folder) else ():
-        old = time.time() - entry.stat(follow_symlinks=False).st_mtime > KEEP_UNUSED_S
-        if old and entry.name.startswith(("code-", "env-")):
-            shutil.rmtree(entry.path, ignore_errors=True)
-    return {}
+    for path in _list_copies(folder):
+        with suppress(FileNotFoundError):  # another host has deleted it
+            if time.time() - path.lstat().st_mtime > KEEP_UNUSED_S:
+                remove_if_owned(path)
+    return {"locked": locked}
 
 
 def compare(request: dict[str, Any]) -> dict[str, Any]:
@@ -635,16 +726,16 @@ def receive(request: dict[str, Any]) -> dict[str, Any]:
     """Create the ``request["files"]`` in ``request["folder"]``, reading their content from standard input.
 
     Each file is given as the fields of a ``FileEntry``. A file gets its name only when it is complete.
+    Existing files are replaced, so a ``use`` request must have claimed the folder.
     """
+    partial = os.path.join(request["folder"], _PARTIAL_PREFIX + os.urandom(8).hex())
     parent = None
     for entry in (FileEntry(*fields) for fields in request["files"]):
         path = os.path.join(request["folder"], entry.name)
         if parent != (parent := os.path.dirname(path)):
             os.makedirs(parent, exist_ok=True)
-            with suppress(FileNotFoundError):
-                os.unlink(os.path.join(parent, _PARTIAL_FILE))
         if stat.S_ISREG(entry.mode):
-            _receive_file(path, entry)
+            _receive_file(path, entry, partial)
             continue
         with suppress(FileNotFoundError):
             os.unlink(path)
@@ -655,8 +746,7 @@ def receive(request: dict[str, Any]) -> dict[str, Any]:
     return {}
 
 
-def _receive_file(path: str, entry: FileEntry) -> None:
-    partial = os.path.join(os.path.dirname(path), _PARTIAL_FILE)
+def _receive_file(path: str, entry: FileEntry, partial: str) -> None:
     try:
         with open(partial, "xb") as file:
             remaining = entry.size

@@ -176,9 +176,7 @@ class Software:
                 *(name for need in self.needed_modules for name in need.distributions),
             ],
             "modules": [need.module for need in self.needed_modules],
-            "data": [host.data]
-            if host.data
-            else [*launcher_data_folders(), f"{folder}/data", DEFAULT_DATA_FOLDER],
+            "data": [host.data] if host.data else [*list_data_folders(host), DEFAULT_DATA_FOLDER],
             "source": None if self.data_source is None or host.data else str(self.data_source.resolve()),
         }
 
@@ -207,6 +205,17 @@ _LAUNCHER_ONLY_FOLDERS = ("decentral/docs/", "decentral/results/")
 
 DEFAULT_DATA_FOLDER = "~/.local/share/decentral"
 """The default folder of datasets. It must match decentral/data/storage.py."""
+
+
+SENT_DATA_FOLDER = "decentral-data"
+"""The subfolder of a host's folder that ``--send-data`` fills."""
+
+
+def list_data_folders(host: Host) -> list[str]:
+    """Return the folders that ``host`` prefers to the default folder of datasets, best first."""
+    folder = host.folder or DEFAULT_FOLDER
+    # Earlier releases sent the datasets to <folder>/data.
+    return [*launcher_data_folders(), f"{folder}/{SENT_DATA_FOLDER}", f"{folder}/data"]
 
 
 def launcher_data_folders() -> list[str]:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import TypeAlias
 
-from decentral.launch.hosts.probe import COPY_CHUNK_BYTES, FileEntry, digest_file
+from decentral.launch.hosts.probe import COPY_CHUNK_BYTES, OWNER_FILE, FileEntry, digest_file
 from decentral.launch.hosts.remote import ProbeConnection
 
 Files: TypeAlias = Mapping[str, Sequence[str] | None]
@@ -68,7 +68,7 @@ def _walk(root: str, folder: str = "", ancestors: tuple[str, ...] = ()) -> Itera
     if (real_path := os.path.realpath(path)) in ancestors:
         raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
     for child in sorted(os.listdir(path)):
-        if child.startswith(_MACOS_METADATA):
+        if child.startswith(_MACOS_METADATA) or child == OWNER_FILE:
             continue
         name = os.path.join(folder, child)
         if os.path.islink(child_path := os.path.join(root, name)):

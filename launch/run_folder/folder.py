@@ -11,7 +11,7 @@ import re
 import shutil
 import tempfile
 import time
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import count
@@ -27,7 +27,8 @@ from decentral.files.atomic_write import (
     write_atomically,
 )
 from decentral.files.names import make_portable_name
-from decentral.system import CAN_MOVE_OPEN_FILES, lock_file
+from decentral.launch.hosts.probe import OWNER_FILE, format_ownership, is_owned, remove_if_owned
+from decentral.system import lock_file
 
 CHECKPOINTS = "checkpoints"
 TUNING = "tuning"
@@ -250,7 +251,7 @@ class PrivateFolder:
     A folder that a crashed process leaves behind is cleaned up later. While in use, each folder is locked by
     its creator and the creator's children. Creating a ``PrivateFolder`` deletes this user's unlocked folders
     with the same parent and prefix. Folders that other hosts created on a shared disk are never deleted,
-    because their locks may not be visible here.
+    because their locks may not be visible here. Neither are folders on a file system without locks.
 
     Raises:
         OSError: the folder cannot be created.
@@ -258,32 +259,29 @@ class PrivateFolder:
 
     def __init__(self, parent: Path, prefix: str) -> None:
         parent.mkdir(parents=True, exist_ok=True)
-        host = hashlib.blake2b(platform.node().encode(), digest_size=4).hexdigest()
+        # The salt hides these folders from earlier releases, which would not see their locks.
+        host = hashlib.blake2b(platform.node().encode(), digest_size=4, salt=b"marked").hexdigest()
         for folder in parent.glob(f"{prefix}{host}-*"):
             _remove_abandoned(folder)
-        # Lock the folder under a hidden name first, so that no other process mistakes it for abandoned.
-        # Windows cannot rename a folder with an open file, so ``_remove_abandoned`` spares new folders there.
-        dot = "." if CAN_MOVE_OPEN_FILES else ""
-        self.path = Path(tempfile.mkdtemp(prefix=f"{dot}{prefix}{host}-", dir=parent))
+        self.path = Path(tempfile.mkdtemp(prefix=f"{prefix}{host}-", dir=parent))
         # The lock belongs to the open file, not to the process, so forked workers keep it.
-        self._lock = os.open(self.path / _PRIVATE_LOCK_FILE, os.O_CREAT | os.O_RDWR, 0o600)
-        lock_file(self._lock)
-        if dot:
-            self.path = self.path.rename(self.path.with_name(self.path.name[1:]))
+        self._lock = os.open(self.path / OWNER_FILE, os.O_CREAT | os.O_RDWR, 0o600)
+        with suppress(OSError):  # the file system does not support locks
+            lock_file(self._lock)
+        # Claim the folder only now, so that no other process mistakes it for abandoned.
+        try:
+            os.write(self._lock, format_ownership(self.path))
+        except OSError:
+            self.remove()
+            raise
 
     def remove(self) -> None:
         """Delete the folder and its contents. Calling this method twice is safe."""
         if self._lock >= 0:
-            shutil.rmtree(self.path, ignore_errors=True)
             os.close(self._lock)
             self._lock = -1
-            if not CAN_MOVE_OPEN_FILES:  # the lock file was still open
-                shutil.rmtree(self.path, ignore_errors=True)
-
-
-_NEW_FOLDER_S = 60.0
-"""The age in seconds up to which the creator of a temporary folder may still be about to lock it."""
-_PRIVATE_LOCK_FILE = ".lock"
+            remove_if_owned(self.path)  # deletes the mark last, in case this process is killed
+            shutil.rmtree(self.path, ignore_errors=True)
 
 
 def _remove_abandoned(folder: Path) -> None:
@@ -291,16 +289,8 @@ def _remove_abandoned(folder: Path) -> None:
 
     The folder is kept if a running process still holds its lock, or if it belongs to another user.
     """
-    try:
-        if not CAN_MOVE_OPEN_FILES and time.time() - folder.stat().st_mtime < _NEW_FOLDER_S:
-            return
-        lock = os.open(folder / _PRIVATE_LOCK_FILE, os.O_RDWR)
-        try:
-            lock_file(lock, wait=False)
-        finally:
-            os.close(lock)
-    except FileNotFoundError:
-        pass  # another process has started to delete the folder, and may have been killed
-    except OSError:
-        return
-    shutil.rmtree(folder, ignore_errors=True)
+    if is_owned(folder):
+        with suppress(OSError):
+            with (folder / OWNER_FILE).open("r+b") as lock:
+                lock_file(lock.fileno(), wait=False)
+            remove_if_owned(folder)

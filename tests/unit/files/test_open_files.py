@@ -5,7 +5,6 @@ Windows refuses to rename or delete an open file, so these tests matter most the
 
 from __future__ import annotations
 
-import os
 import shutil
 import stat
 import threading
@@ -21,6 +20,7 @@ from decentral.errors import PreflightError
 from decentral.files import atomic_write
 from decentral.files.atomic_write import sync_path, write_atomically
 from decentral.files.event_log import FileRecorder
+from decentral.launch.hosts.probe import claim_folder
 from decentral.launch.hosts.user_modules import list_module_files
 from decentral.launch.run_folder.folder import PrivateFolder
 from decentral.system import CAN_MOVE_OPEN_FILES, link_path, read_change_time_ns, retry_while_in_use
@@ -73,10 +73,8 @@ def test_folders_and_read_only_files_can_be_synced(tmp_path: Path) -> None:
 def test_a_private_folder_is_kept_while_in_use_and_then_removed(tmp_path: Path) -> None:
     first = PrivateFolder(tmp_path, "code-")
     abandoned = first.path.with_name(f"{first.path.name}x")
-    abandoned.mkdir()
+    claim_folder(abandoned)
     (first.path / "module.py").touch()
-    for folder in (first.path, abandoned):
-        os.utime(folder, (1e9, 1e9))
     second = PrivateFolder(tmp_path, "code-")
     assert {*tmp_path.iterdir()} == {first.path, second.path}
     assert (first.path / "module.py").exists()

@@ -171,7 +171,10 @@ def test_ranks_start_at_0_even_if_node_0_is_missing(tmp_path: Path) -> None:
     (folder / "arm-0" / "seed-1" / "nodes" / "000.jsonl").unlink()
     export_decentralizepy(folder, tmp_path / "out")
     written = sorted((tmp_path / "out" / "arm-0" / "seed-1" / "machine0").iterdir())
-    assert [path.name for path in written] == [f"{rank}_results.json" for rank in range(3)]
+    assert [path.name for path in written] == [
+        ".decentral-owned",
+        *(f"{rank}_results.json" for rank in range(3)),
+    ]
 
 
 def test_diverged_nodes_keep_their_iterations(tmp_path: Path) -> None:

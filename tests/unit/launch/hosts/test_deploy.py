@@ -53,7 +53,7 @@ def test_bare_host_receives_only_what_it_lacks(lab: Lab) -> None:
     home = str(lab.path / "h1")
     assert module_path(place, "msgpack").startswith(f"{home}/.cache/decentral/env-")
     assert module_path(place, "decentral").startswith(f"{home}/.cache/decentral/code-")
-    assert os.listdir(place.code) == ["decentral"]
+    assert sorted(os.listdir(place.code)) == [".decentral-owned", "decentral"]
     copied = set(os.listdir(f"{place.code}/decentral")) - {"__pycache__"}
     assert copied == {"__init__.py", "launch", "nodes", "topologies"}
     assert not Path(str(place.packages), "rich").exists()
@@ -120,6 +120,37 @@ def test_concurrent_deployments_to_a_shared_home_succeed(lab: Lab) -> None:
     assert len(places) == 4
     assert all(module_path(place, "msgpack") for place in places)
     assert len(lab.list_cache("h1")) == 2  # One folder for the code and one for the packages.
+
+
+@pytest.mark.slow
+def test_hosts_that_share_a_folder_without_locks_get_their_files(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    python = lab.path / "python"
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", python], check=True)
+    (packages,) = python.glob("lib/*/site-packages")
+    (packages / "no_locks.pth").write_text("import fcntl, os; fcntl.flock = lambda *_: os.close(-1)")
+    monkeypatch.setattr("tests.support.folder_hosts.BARE_PYTHON", f"{python}/bin/python")
+    places = lab.deploy(*(lab.host(name, folder=str(lab.path / "shared")) for name in ("h1", "h2")))
+    assert sum("has no file locks" in message for message in lab.messages) == 2
+    assert all(module_path(place, "msgpack").startswith(f"{lab.path}/shared/env-") for place in places)
+
+
+@pytest.mark.slow
+def test_unmarked_folders_of_earlier_releases_are_used_but_never_changed(lab: Lab) -> None:
+    host = lab.host("h1")
+    (old,) = lab.deploy(host)
+    for folder in old.deployed_folders:
+        Path(folder, ".decentral-owned").unlink()
+    assert lab.deploy(host) == [old]
+    assert lab.messages == []
+
+    missing = [Path(str(old.packages), ".ready"), Path(old.code, "decentral", "__init__.py")]
+    for path in missing:
+        path.unlink()
+    (new,) = lab.deploy(host)
+    assert module_path(new, "msgpack").startswith(f"{old.packages}-new/")
+    assert not any(path.exists() for path in missing)
 
 
 FAKE_AGENT = """
@@ -292,16 +323,33 @@ class TestData:
     def test_only_changed_files_are_copied_and_later_runs_use_them(self, lab: Lab, data: Path) -> None:
         host = lab.host("h1")
         (place,) = lab.deploy(host, send=data)
-        assert place.data == place.environment["DECENTRAL_DATA"] == f"{place.folder}/data"
+        assert place.data == place.environment["DECENTRAL_DATA"] == f"{place.folder}/decentral-data"
         assert lab.messages[-1] == f"host h1: 3 MiB of datasets copied to {place.data}"
         inode = os.stat(f"{place.data}/set a/one").st_ino
         (data / "two").write_text("changed")
+        leftover = Path(f"{place.data}/.decentral-partial-1")
+        leftover.write_text("left by an interrupted copy")
         assert lab.deploy(host, send=data) == [place]
+        assert not leftover.exists()
         assert lab.messages == [f"host h1: 0 MiB of datasets copied to {place.data}"]
         assert Path(f"{place.data}/two").read_text() == "changed"
         assert os.stat(f"{place.data}/set a/one").st_ino == inode
         assert lab.deploy(host) == [place]
         assert lab.messages == []
+
+    @pytest.mark.slow
+    def test_the_users_data_on_the_host_is_never_replaced(self, lab: Lab, data: Path) -> None:
+        host = lab.host("h1", folder="~", python=sys.executable)
+        folder = lab.path / "h1" / "decentral-data"
+        folder.mkdir()
+        (folder / "two").write_text("mine")
+        with pytest.raises(PreflightError, match="decentral-data: decentral did not create this folder"):
+            lab.deploy(host, send=data)
+        folder = folder.rename(folder.with_name("data"))
+        assert lab.deploy(host)[0].data == str(folder)
+        (place,) = lab.deploy(host, send=data)
+        assert Path(f"{place.data}/two").read_text() == "two"
+        assert {path.name: path.read_text() for path in folder.iterdir()} == {"two": "mine"}
 
     def test_nothing_is_copied_to_hosts_with_a_shared_or_custom_data_folder(
         self, tmp_path: Path, checkout: Path, data: Path, monkeypatch: pytest.MonkeyPatch

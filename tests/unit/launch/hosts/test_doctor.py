@@ -61,7 +61,8 @@ def test_a_bare_host_gets_code_and_packages(look: dict[str, Any]) -> None:
         ({"unwritable": "No space left on device"}, "No space left on device; set folder"),
         ({"unsafe": "/home belongs to another user"}, "run chmod go-w on it if it is yours"),
         ({"disk_free": 100 << 20}, "free; free space, or set folder or python for this host"),
-        ({**INCOMPATIBLE_PYTHON, "disk_free": 2 << 30}, "its packages need 3072 MiB"),
+        ({**INCOMPATIBLE_PYTHON, "cpu_index": False, "disk_free": 5 << 30}, "its packages need 8192 MiB"),
+        ({**INCOMPATIBLE_PYTHON, "cpu_index": True, "disk_free": 1 << 30}, "its packages need 2048 MiB"),
     ],
 )
 def test_deployment_problems_are_reported(
@@ -69,6 +70,21 @@ def test_deployment_problems_are_reported(
 ) -> None:
     (problem,) = make_plan(look | changed).problems
     assert expected in problem
+
+
+@pytest.mark.parametrize("source", ["variable", "file", "comment"])
+def test_a_small_disk_is_enough_if_pip_has_the_cpu_index(
+    source: str, look: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    index = "https://example.org/whl/cpu"
+    settings = {"file": f"extra-index-url = {index}", "comment": f"# extra-index-url = {index}"}
+    (tmp_path / "pip.conf").write_text(f"[global]\n{settings.get(source, '')}\n")
+    monkeypatch.setattr(probe, "absolute_path", lambda path: str(tmp_path / Path(path).name))
+    for name in ("PIP_INDEX_URL", "PIP_FIND_LINKS"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("PIP_EXTRA_INDEX_URL", index if source == "variable" else "")
+    facts = {**INCOMPATIBLE_PYTHON, "disk_free": 3 << 30, "cpu_index": probe._has_cpu_index()}
+    assert bool(make_plan(look | facts).problems) is (source == "comment")
 
 
 def test_nothing_is_copied_through_srun(look: dict[str, Any]) -> None:

@@ -70,7 +70,6 @@ def test_a_folder_arrives_unchanged_and_only_differences_are_sent_again(
     assert (target / "outer link" / "file").read_text() == "12345"
     assert copy() == 0
 
-    (target / ".decentral-partial").write_text("left by an interrupted copy")
     (source / "a b").write_text("longer")
     (source / "inner link").unlink()
     (source / "inner link").write_text("file")
