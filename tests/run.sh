@@ -2,12 +2,12 @@
 # Run the checks and tests of this repository. The exit status is non-zero if any of them fails.
 #
 #   tests/run.sh                  ruff, import-linter and the quick tests: 5 minutes on two cores
-#   tests/run.sh --slow           mypy, the documentation build and the tests marked `slow`
-#   tests/run.sh --full           every check and test; as root, also those on emulated hosts (tests/lab)
+#   tests/run.sh --slow           mypy, the documentation build and the tests marked `slow`, `alone` or `lab`
+#   tests/run.sh --full           every check and test, including the tests marked `exhaustive`
 #   tests/run.sh ARGUMENTS ...    the linters, then pytest with these arguments, such as -k name
 #
 # Tests that need a dataset look for it in the folder DECENTRAL_DATA, and are skipped if it is not there.
-# On macOS, the tests that need Linux are skipped.
+# The tests on emulated hosts (`lab`) are skipped without root. On macOS, the tests that need Linux are skipped.
 set -euo pipefail
 
 # Follow symbolic links to this script. `readlink -f` would do that, but older versions of macOS lack it.
@@ -38,17 +38,16 @@ check_types_and_docs() {
     NO_MKDOCS_2_WARNING=1 check mkdocs build --strict --quiet --site-dir build/site
 }
 
-suites=(tests/unit tests/conformance tests/differential tests/e2e tests/platforms)
 parallel=(-n logical --maxprocesses 8 --dist worksteal)
 case "$*" in
     "")
         lint
-        check pytest "${suites[@]}" -m "not (slow or exhaustive or alone)" "${parallel[@]}"
+        check pytest -m "not (slow or alone or lab or exhaustive)" "${parallel[@]}"
         ;;
     --slow)
         check_types_and_docs
-        check pytest "${suites[@]}" tests/integration -m "slow and not (exhaustive or alone)" "${parallel[@]}"
-        check pytest "${suites[@]}" -m "alone and not exhaustive"
+        check pytest -m "slow and not (alone or lab or exhaustive)" "${parallel[@]}"
+        check pytest -m "(alone or lab) and not exhaustive"
         ;;
     --full)
         lint

@@ -5,13 +5,19 @@ on:
   pull_request:
   push:
     branches: [main]
+  schedule:
+    - cron: "17 2 * * 0" # the full suite, every Sunday
   workflow_dispatch:
+    inputs:
+      full:
+        description: Run the full suite
+        type: boolean
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
@@ -41,10 +47,12 @@ jobs:
       - run: .venv/bin/mypy
 
   ci:
-    name: Quick, slow, installation and cluster tests
+    name: Quick and slow tests, or the full suite
     if: github.event_name != 'pull_request'
     runs-on: ubuntu-latest
-    timeout-minutes: 150
+    timeout-minutes: 360
+    env:
+      TIER: ${{ (github.event_name == 'schedule' || inputs.full) && '--full' || '' }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -67,7 +75,7 @@ jobs:
           ensure_venv dev
       # The tests on emulated hosts are skipped without root. sudo resets the environment, so pass on what is needed.
       - name: Run .ci/run as root
-        run: sudo env "PATH=$PATH" "PYTHON=$PYTHON" "PIP_EXTRA_INDEX_URL=$PIP_EXTRA_INDEX_URL" .ci/run
+        run: sudo env "PATH=$PATH" "PYTHON=$PYTHON" "PIP_EXTRA_INDEX_URL=$PIP_EXTRA_INDEX_URL" .ci/run ${TIER:+"$TIER"}
 
   macos:
     name: macOS on Apple silicon

@@ -31,6 +31,7 @@ ADVERSARIES = [3, 5]
         ({"name": "byzpy:LittleAttack", "f": 2}, 1.0, norm.ppf(6 / 9)),
     ],
 )
+@pytest.mark.slow_repeats
 def test_adaptive_attack_matches_its_closed_form(
     attack: dict[str, Any], factor: float, deviations: float, tmp_path: Path
 ) -> None:

@@ -21,7 +21,7 @@ import pytest
 from tests.support.paths import ROOT
 
 RUN, CHECK = "launch/run_cluster.sh", "tests/run.sh"
-SCRIPTS = ("launch/bootstrap.sh", RUN, CHECK, ".ci/run")
+SCRIPTS = ("launch/bootstrap.sh", RUN, CHECK, ".ci/run", ".ci/quick")
 FILES = ("setup.cfg", "pyproject.toml", "constraints.txt", *SCRIPTS)
 TOOLS = (
     *("bash", "env", "dirname", "id", "ls", "find", "mkdir"),
@@ -57,6 +57,7 @@ case "$*" in
         if [[ ${PIP_BLOCKS:-} ]]; then echo begun >"$PIP_BLOCKS.begun"; cat "$PIP_BLOCKS.go"; fi
         if [[ ${PIP_SAYS:-} ]]; then echo "$PIP_SAYS"; exit 1; fi
         ;;
+    "-I -m compileall "*) ;;
     *) echo "unexpected: $*" >&2; exit 99 ;;
 esac
 """
@@ -290,11 +291,14 @@ LINTERS = ("ruff", "ruff", "lint-imports")
 @pytest.mark.parametrize(
     ("arguments", "checks", "pytest_calls"),
     [
-        ((), LINTERS, ["<-m> <not (slow or exhaustive or alone)>"]),
+        ((), LINTERS, [": <-m> <not (slow or alone or lab or exhaustive)>"]),
         (
             ("--slow",),
             ("mypy", "mkdocs"),
-            ["<-m> <slow and not (exhaustive or alone)>", "<-m> <alone and not exhaustive>"],
+            [
+                ": <-m> <slow and not (alone or lab or exhaustive)>",
+                ": <-m> <(alone or lab) and not exhaustive>",
+            ],
         ),
         (("--full",), (*LINTERS, "mypy", "mkdocs"), ["pytest in"]),
         (("-k", "a name"), LINTERS, ["<-k> <a name>"]),
@@ -321,9 +325,25 @@ def test_checks_come_before_tests(
 
 @pytest.mark.linux
 @pytest.mark.parametrize("chosen", [None, "/chosen"])
-def test_ci_names_the_data_beside_the_checkout(checkout: Checkout, chosen: str | None) -> None:
-    beside = checkout.root.parent / "shared" / "data"
+@pytest.mark.parametrize(
+    ("variable", "name"), [("DECENTRAL_DATA", "data"), ("DECENTRAL_RELEASED", "released")]
+)
+def test_ci_names_the_folders_beside_the_checkout(
+    checkout: Checkout, variable: str, name: str, chosen: str | None
+) -> None:
+    beside = checkout.root.parent / "shared" / name
     beside.mkdir(parents=True)
-    (checkout.root / CHECK).write_text('#!/usr/bin/env bash\necho "$DECENTRAL_DATA: $*"\n')
-    variables = {"DECENTRAL_DATA": chosen} if chosen else {}
+    (checkout.root / CHECK).write_text(f'#!/usr/bin/env bash\necho "${variable}: $*"\n')
+    variables = {variable: chosen} if chosen else {}
     assert checkout.run(".ci/run", "--full", **variables)[1] == f"{chosen or beside}: --full\n"
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("failing", [None, ".ci/quick", CHECK])
+def test_ci_runs_both_tiers_and_fails_if_either_fails(checkout: Checkout, failing: str | None) -> None:
+    for script in (".ci/quick", CHECK):
+        (checkout.root / script).write_text(f'#!/bin/sh\necho {script} "$@"\nexit {int(script == failing)}\n')
+    code, output, _ = checkout.run(".ci/run")
+    assert code == int(failing is not None)
+    calls = [line for line in output.splitlines() if not line.startswith("==")]
+    assert calls == [".ci/quick", "tests/run.sh --slow"]

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 import psutil
+import pytest
 from zmq.utils import z85
 
 from decentral.launch.executors.cluster import ClusterExecutor
@@ -19,6 +20,8 @@ from decentral.launch.hosts.remote import ENVIRONMENT, LocalStarter, spawn
 from tests.support.fleets import make_loopback_hosts
 from tests.support.harness import SilentDisplay, arm, events, run
 from tests.support.slow_task import make_slow_data
+
+pytestmark = pytest.mark.slow
 
 WAIT_S = 60.0
 SECURE_NULL_GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)

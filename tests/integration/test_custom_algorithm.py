@@ -20,6 +20,8 @@ from tests.support.fleets import make_loopback_hosts
 from tests.support.folder_hosts import Lab
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.slow
+
 HOSTS = f"""[defaults]
 python = {json.dumps(sys.executable)}
 [[host]]

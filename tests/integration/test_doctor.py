@@ -22,6 +22,8 @@ from decentral.seeding import Seeds
 from tests.support.folder_hosts import Lab
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.slow
+
 OLD_PYTHON = """#!/bin/sh
 [ "$1" = -V ] && { echo Python 3.9.2; exit 0; }
 exit 1

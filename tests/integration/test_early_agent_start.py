@@ -19,6 +19,8 @@ from tests.support.harness import SilentDisplay
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 EXPERIMENT = """
 name = "work"
 nodes = 2

@@ -15,6 +15,8 @@ from decentral.launch.progress.display import PlainLines, Progress
 from decentral.launch.run_folder.manifest import Outcome
 from decentral.launch.session import ExecutorName, RunOptions, run_experiment
 
+pytestmark = pytest.mark.slow
+
 EXPERIMENT = """
 name = "work"
 nodes = 4

@@ -18,6 +18,8 @@ from decentral.launch.run_folder.manifest import Job
 from tests.support.faulty_jobs import LONG, faulty_arm, run_on_processes
 from tests.support.harness import SilentDisplay, arm, events, run_for_outcome
 
+pytestmark = pytest.mark.slow
+
 
 def test_algorithm_with_a_wrong_synchronous_flag_fails(tmp_path: Path) -> None:
     confused = {"algorithm": {"name": "tests.support.faulty_parts:Confused"}, "fragments": {"count": 1}}
@@ -26,6 +28,7 @@ def test_algorithm_with_a_wrong_synchronous_flag_fails(tmp_path: Path) -> None:
     assert "has synchronous = False" in (outcome.cause or "")
 
 
+@pytest.mark.alone
 def test_silent_node_in_wall_clock_time_is_named_after_the_timeout(tmp_path: Path) -> None:
     run = {**LONG, "liveness_timeout_s": 5.0, "clock": "wall"}
     complete_graph = {"name": "regular", "settings": {"degree": 7}}

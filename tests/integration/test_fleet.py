@@ -32,6 +32,8 @@ from tests.support.harness import SilentDisplay, arm, run, run_for_outcome
 from tests.support.held_jobs import NODES, held_arm, release_file
 from tests.support.resumed_runs import read_reproducible_output
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

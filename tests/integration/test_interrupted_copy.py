@@ -12,6 +12,8 @@ import pytest
 from tests.lab.experiments import short_experiment
 from tests.lab.launching import Run
 
+pytestmark = pytest.mark.slow
+
 SLOW_SSH = """#!/bin/sh
 sleep 600 &
 echo $$ $! > {started}

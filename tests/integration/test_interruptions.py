@@ -19,6 +19,8 @@ from tests.lab.launching import START_TIMEOUT_S, Run
 from tests.support.paths import ROOT
 from tests.support.waiting import EXIT_TIMEOUT_S, have_all_exited, wait_for
 
+pytestmark = pytest.mark.slow
+
 ENDLESS = endless_experiment(nodes=8)
 
 

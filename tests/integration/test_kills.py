@@ -24,6 +24,8 @@ from tests.support.asynchronous_arms import make_network_arm
 from tests.support.harness import SilentDisplay, arm, run_for_outcome
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 FULL = os.environ.get("DECENTRAL_FULL") == "1"
 KILLS = 200 if FULL else 12
 LONG: dict[str, Any] = {"max_rounds": 100_000, "test_after": 50, "save_models": False}
@@ -85,6 +87,7 @@ def test_worker_killed_at_a_random_moment_is_named(tmp_path: Path) -> None:
             )
 
 
+@pytest.mark.alone
 def test_killed_message_switch_is_named(tmp_path: Path) -> None:
     """The failure is reported promptly, although all nodes are alive and only wait for each other."""
     killed_s = []

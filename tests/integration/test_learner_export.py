@@ -17,6 +17,8 @@ from decentral.launch.trainers import learner_export
 from decentral.launch.trainers.local import LocalLearning, load_learning
 from tests.support.harness import arm
 
+pytestmark = pytest.mark.slow
+
 DIGITS = {"name": "digits", "partition": {"name": "iid"}}
 MOVIELENS = {"name": "movielens", "partition": {"name": "by_group"}}
 TORCH_FREE_SCRIPT = """

@@ -24,6 +24,9 @@ from tests.support.fleets import clean_up_after_killed_agent, make_loopback_host
 from tests.support.harness import SilentDisplay, header, run_for_outcome
 from tests.support.held_jobs import NODES, held_arm, release_file
 from tests.support.node_losses import assert_survivors_finished as check_survivors
+from tests.support.tiers import mark_exhaustive
+
+pytestmark = pytest.mark.slow
 
 FULL = os.environ.get("DECENTRAL_FULL") == "1"
 
@@ -66,7 +69,12 @@ WALL_CLOCK = {"clock": "wall", "failure_deadline_s": 0.02}
 
 
 @pytest.mark.parametrize("clock", [{}, WALL_CLOCK], ids=["emulated", "real"])
-@pytest.mark.parametrize("name", ["mosaic", "dpsgd", "divshare", "adpsgd", "swift", "swarm"])
+@pytest.mark.parametrize(
+    "name",
+    mark_exhaustive(
+        ["mosaic", "dpsgd", "divshare", "adpsgd", "swift", "swarm"], except_for=["mosaic", "divshare"]
+    ),
+)
 def test_job_continues_without_killed_nodes(
     name: str, clock: dict[str, Any], tmp_path: Path, **tables: Any
 ) -> None:
@@ -89,7 +97,7 @@ def test_job_continues_without_killed_nodes(
             assert len(load_checkpoint(JobFolder(folder), int(path.parent.name)).workers) == NODES + 2
 
 
-@pytest.mark.parametrize("name", ["mosaic", "divshare", "adpsgd"])
+@pytest.mark.parametrize("name", mark_exhaustive(["mosaic", "divshare", "adpsgd"], except_for=["adpsgd"]))
 def test_killed_nodes_on_the_real_network(name: str, tmp_path: Path) -> None:
     test_job_continues_without_killed_nodes(name, WALL_CLOCK, tmp_path, network={"name": "real"})
 

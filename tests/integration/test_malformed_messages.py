@@ -26,6 +26,8 @@ from decentral.transport.encryption import Endpoint, ListenAddress
 from decentral.transport.sockets import NODE_KINDS, ZmqTransport
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 FULL = os.environ.get("DECENTRAL_FULL") == "1"
 MULTIPARTS = 1_000_000 if FULL else 20_000
 RUN, MAP = b"\x00runrunr", b"mapmapma"

@@ -18,6 +18,8 @@ from decentral.launch.run_folder.manifest import Job
 from tests.support.harness import SilentDisplay, arm, run
 from tests.support.slow_task import make_slow_data
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def side_by_side() -> Iterator[InlineExecutor]:

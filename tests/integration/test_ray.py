@@ -31,7 +31,7 @@ __all__ = ["checkout", "lab"]
 
 pytestmark = [
     pytest.mark.skipif(find_spec("ray") is None, reason="ray is not installed; pip install 'ray[client]'"),
-    pytest.mark.exhaustive,
+    pytest.mark.alone,
     pytest.mark.timeout(300),
 ]
 NODES = 6
@@ -173,6 +173,7 @@ def test_a_lost_ray_node_is_the_cause(raylets: dict[str, int], tmp_path: Path) -
     clean_up_after_killed_agent()
 
 
+@pytest.mark.exhaustive
 def test_jobs_of_a_lost_ray_node_move_to_other_hosts(raylets: dict[str, int], tmp_path: Path) -> None:
     """The Ray node is lost because all of its processes are killed."""
     with Run(tmp_path / "here", SWEEP, "--executor", "inline") as inline_run:

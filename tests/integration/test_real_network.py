@@ -13,7 +13,11 @@ from decentral.launch.hosts.remote import LocalStarter
 from tests.support.asynchronous_arms import read_message_totals
 from tests.support.fleets import make_loopback_hosts
 from tests.support.harness import events, make_algorithm_arm, run
+from tests.support.tiers import mark_exhaustive
 
+pytestmark = pytest.mark.slow
+
+ALGORITHMS = sorted({*built_in_components("algorithm")} - {"alone", "centralized"})
 REAL = {"name": "real"}
 
 
@@ -24,7 +28,9 @@ def two() -> Iterator[ClusterExecutor]:
     executor.close()
 
 
-@pytest.mark.parametrize("name", sorted({*built_in_components("algorithm")} - {"alone", "centralized"}))
+@pytest.mark.parametrize(
+    "name", mark_exhaustive(ALGORITHMS, except_for=["mosaic", "divshare", "adpsgd", "fedavg"])
+)
 def test_every_algorithm_runs_and_accounts_for_its_messages(
     two: ClusterExecutor, tmp_path: Path, name: str
 ) -> None:

@@ -27,8 +27,9 @@ from tests.support.fleets import UnsharedFolderConnection, clean_up_after_killed
 from tests.support.harness import SilentDisplay, run
 from tests.support.resumed_runs import read_reproducible_output
 from tests.support.slow_task import make_slow_data
+from tests.support.tiers import mark_exhaustive
 
-pytestmark = pytest.mark.timeout(600)  # agents import torch again after every kill
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # agents import torch again after every kill
 TABLES: dict[str, Any] = {
     "network": star(stragglers=4, sd_mbps=0.0, latency_ms=0.005),
     "compute": {"time_per_round": ROUND_S, "jitter": 0.4, "slow_nodes": 2, "slow_factor": 3.0},
@@ -107,7 +108,7 @@ def prepare_resume(arm: Arm, folder: JobFolder) -> Job:
     return Job(compose_job(arm, 1), folder, checkpoint)
 
 
-@pytest.mark.parametrize("name", ARMS)
+@pytest.mark.parametrize("name", mark_exhaustive(ARMS, except_for=["mosaic", "adpsgd, 2 exchanges"]))
 def test_resume_after_a_killed_worker_is_bit_identical(
     name: str, executor: ClusterExecutor, tmp_path: Path, brake: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,7 +142,9 @@ class AgentKiller(SilentDisplay):
 
 
 @pytest.mark.parametrize("folder", ["shared", "apart"])
-@pytest.mark.parametrize("name", ["mosaic", "adpsgd, 2 exchanges"])
+@pytest.mark.parametrize(
+    "name", mark_exhaustive(["mosaic", "adpsgd, 2 exchanges"], except_for=["adpsgd, 2 exchanges"])
+)
 def test_job_from_three_hosts_resumes_bit_identically_on_two(
     name: str, folder: str, tmp_path: Path, brake: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,8 @@ from decentral.launch.run_folder.folder import JobFolder
 from tests.support.faulty_jobs import LONG, faulty_arm, run_on_processes
 from tests.support.harness import SilentDisplay, arm, events, header
 
+pytestmark = pytest.mark.slow
+
 
 class NodeStopper(SilentDisplay):
     """A display that sends SIGSTOP to node 3 once it reports progress, and records stall reports.
@@ -43,6 +45,7 @@ class NodeStopper(SilentDisplay):
 
 
 @pytest.mark.parametrize("clock", ["virtual", "wall"])
+@pytest.mark.alone
 def test_node_stopped_beyond_the_timeout_is_the_cause(clock: str, tmp_path: Path) -> None:
     """The cause names the stopped node, not the neighbor that timed out waiting for it."""
     display = NodeStopper(tmp_path)
@@ -88,6 +91,7 @@ def test_node_blocked_on_a_pipe_is_the_cause(tmp_path: Path) -> None:
     assert re.match(expected, outcome.cause or ""), outcome.cause
 
 
+@pytest.mark.alone
 def test_busy_node_does_not_time_out(tmp_path: Path) -> None:
     """A busy node may exceed the liveness timeout, since large models take minutes per round."""
     outcome = run_on_processes(faulty_arm("busy", run={"max_rounds": 6, "liveness_timeout_s": 3.0}), tmp_path)

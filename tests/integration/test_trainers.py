@@ -31,6 +31,8 @@ from decentral.launch.trainers.pool import TrainerPoolHandle
 from tests.support.harness import SilentDisplay, arm, run, run_for_outcome
 from tests.support.waiting import AGENT, wait_for
 
+pytestmark = pytest.mark.slow
+
 DIGITS = {"name": "digits", "partition": {"name": "iid"}}
 TORCH = {"batch": 8, "local_steps": 3, "compile": False}
 """Training settings that need trainers. With compiled steps, the nodes would train themselves."""
@@ -124,6 +126,7 @@ def test_later_jobs_get_a_new_trainer_pool(processes: ClusterExecutor, tmp_path:
     assert sorted(outcome.state for _, outcome in ended) == ["done", "failed", "failed"]
 
 
+@pytest.mark.alone
 def test_a_stopped_trainer_is_named(processes: ClusterExecutor, tmp_path: Path) -> None:
     killer = KillsTrainer(signal.SIGSTOP)
     settings = arm(**SETTINGS, run=LONG | {"max_rounds": 100_000, "liveness_timeout_s": 5.0})

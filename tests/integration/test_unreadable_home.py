@@ -11,6 +11,8 @@ import pytest
 from tests.lab.experiments import short_experiment
 from tests.lab.launching import Run
 
+pytestmark = pytest.mark.slow
+
 # Root must drop its capabilities, or it could enter the folder anyway.
 UNPRIVILEGED = ("setpriv", "--bounding-set=-all", "--inh-caps=-all") if os.geteuid() == 0 else ()
 

@@ -16,6 +16,8 @@ from tests.support.dynamic_conditions import MOBILITY, make_dynamic_arm
 from tests.support.harness import arm, make_algorithm_arm, run
 from tests.support.resumed_runs import read_reproducible_output
 
+pytestmark = pytest.mark.slow
+
 ADAPTIVE_ADVERSARIES = {"nodes": [3, 5], "attack": "tests.support.custom_rules:against"}
 LIMITS = {"max_rounds": None, "time_limit_s": 16 * ROUND_S, "test_after": 4}
 ARMS = {variant: make_dynamic_arm(variant, 1) for variant in VARIANTS}

@@ -15,6 +15,8 @@ from tests.support.asynchronous_arms import make_network_arm, read_message_total
 from tests.support.fleets import make_loopback_hosts
 from tests.support.harness import arm, events, run
 
+pytestmark = pytest.mark.slow
+
 LATENCY_S = 0.01
 SLOW = star(stragglers=2, sd_mbps=0.0, fast_mbps=0.2, latency_ms=LATENCY_S / 2 * 1e3)
 """A network on which a message of a few hundred bytes takes milliseconds."""

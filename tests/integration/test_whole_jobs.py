@@ -22,6 +22,9 @@ from decentral.launch.session import RunOptions, run_experiment
 from tests.support.fleets import clean_up_after_killed_agent, make_loopback_hosts
 from tests.support.harness import SilentDisplay, arm, run_for_outcome
 from tests.support.resumed_runs import read_reproducible_output
+from tests.support.tiers import mark_exhaustive
+
+pytestmark = pytest.mark.slow
 
 EXPERIMENT = """
 name = "work"
@@ -105,7 +108,7 @@ class KillsHost(SilentDisplay):
         os.kill(next(host["pid"] for host in hosts if host["host"] == self.killed), signal.SIGKILL)
 
 
-@pytest.mark.parametrize("executor", ["processes", "inline"])
+@pytest.mark.parametrize("executor", mark_exhaustive(["processes", "inline"], except_for=["processes"]))
 @pytest.mark.parametrize(
     "overrides", [(), ("checkpoint.every=5",)], ids=["from the start", "from a checkpoint"]
 )

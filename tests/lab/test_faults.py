@@ -1,8 +1,4 @@
-"""Faults on emulated hosts: the first cause is reported quickly, and no process is left behind.
-
-By default, some of the faults are injected into synchronous runs. With DECENTRAL_FULL=1, all of them are
-injected into both synchronous and asynchronous runs.
-"""
+"""Faults on emulated hosts: the first cause is reported quickly, and no process is left behind."""
 
 from __future__ import annotations
 
@@ -21,10 +17,10 @@ from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import Run, find_agent, pause_node, read_json_lines
 from tests.support.lab_faults import inject_fault, kill_node
+from tests.support.tiers import mark_exhaustive
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.lab, pytest.mark.exhaustive, pytest.mark.timeout(600)]
-FULL = os.environ.get("DECENTRAL_FULL") == "1"
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 HOST_DETECTION_S, PROCESS_DETECTION_S = 10.0, 5.0
 MAX_LOG_LAG_S = 5.0
 """Maximum lag of the collected logs, in seconds.
@@ -52,8 +48,8 @@ FAULTS: dict[str, tuple[Callable[[Lab, Run], object], str, float]] = {
 """For each fault on host h2: how to inject it, the expected cause, and the seconds to detect it."""
 
 
-@pytest.mark.parametrize("asynchronous", [False, True] if FULL else [False])
-@pytest.mark.parametrize("fault", FAULTS if FULL else [*FAULTS][:4])
+@pytest.mark.parametrize("asynchronous", mark_exhaustive([False, True], except_for=[False]))
+@pytest.mark.parametrize("fault", mark_exhaustive(FAULTS, except_for=["power cut"]))
 def test_first_cause_is_named(fault: str, asynchronous: bool, lab3: Lab, tmp_path: Path) -> None:
     inject, cause, within_s = FAULTS[fault]
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
@@ -77,7 +73,7 @@ def test_interrupted_launcher_stops_all_hosts_and_writes_report(lab3: Lab, tmp_p
         assert (run.run_folder / "report.html").exists()
 
 
-@pytest.mark.parametrize("cable", ["plugged in", "out"])
+@pytest.mark.parametrize("cable", mark_exhaustive(["plugged in", "out"], except_for=["out"]))
 def test_killed_launcher_leaves_no_processes_on_hosts(cable: str, lab3: Lab, tmp_path: Path) -> None:
     """An unplugged agent gets no notice of the launcher's death and must detect it by timeout."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
@@ -90,6 +86,7 @@ def test_killed_launcher_leaves_no_processes_on_hosts(cable: str, lab3: Lab, tmp
         assert lab3.wait_until_idle(ORPHAN_TIMEOUT_S)[1] == []
 
 
+@pytest.mark.exhaustive
 def test_logs_are_collected_until_shortly_before_a_power_cut(lab3: Lab, tmp_path: Path) -> None:
     """The collected logs lag behind the dead host's disk by at most ``MAX_LOG_LAG_S``."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder="/srv/late")

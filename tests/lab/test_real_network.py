@@ -17,7 +17,7 @@ from tests.lab.slurm import Slurm
 from tests.support.asynchronous_arms import read_message_totals
 from tests.support.lab_faults import inject_fault, kill_node
 
-pytestmark = [pytest.mark.lab, pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 REAL = ("--set", "network=real")
 
 
@@ -40,6 +40,7 @@ def test_comparison_on_slow_links_reports_traffic_and_time_to_target(lab3: Lab, 
     assert all(float(row["time_to_target"]) > 0 for row in rows if row["row"] == "arm")
 
 
+@pytest.mark.exhaustive
 def test_a_killed_node_is_named(lab3: Lab, tmp_path: Path) -> None:
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     with Run(tmp_path / "run", endless_experiment(), "--hosts", hosts, *REAL) as run:
@@ -48,6 +49,7 @@ def test_a_killed_node_is_named(lab3: Lab, tmp_path: Path) -> None:
     assert "on host h2 was killed by SIGKILL" in manifest["cause"]
 
 
+@pytest.mark.exhaustive
 def test_synchronous_models_under_slurm_match_inline(slurm3: Slurm, tmp_path: Path) -> None:
     """The models of synchronous nodes do not depend on the network."""
     expected = inline_results(tmp_path / "here", short_experiment())

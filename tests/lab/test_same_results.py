@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,17 +17,17 @@ from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import START_TIMEOUT_S, Results, Run, inline_results, pause_node
 from tests.lab.requirements import find_compiler
+from tests.support.tiers import mark_exhaustive
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.lab, pytest.mark.exhaustive, pytest.mark.timeout(600)]
-FULL = os.environ.get("DECENTRAL_FULL") == "1"
-EXPERIMENTS = {"quadratic": short_experiment()} | ({"digits": digits_experiment()} if FULL else {})
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
+EXPERIMENTS = {"quadratic": short_experiment(), "digits": digits_experiment()}
 
 
 @pytest.fixture(scope="module")
-def here(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Results]:
-    """The results of each experiment with the inline executor, by experiment name."""
-    return {name: inline_results(tmp_path_factory.mktemp("here"), each) for name, each in EXPERIMENTS.items()}
+def here(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Results]:
+    """A function that returns the results of the named experiment with the inline executor."""
+    return cache(lambda name: inline_results(tmp_path_factory.mktemp("here"), EXPERIMENTS[name]))
 
 
 def check_all_hosts(lab: Lab, folder: Path, experiment: str, expected: Results) -> None:
@@ -40,16 +40,18 @@ def check_all_hosts(lab: Lab, folder: Path, experiment: str, expected: Results) 
         assert (run.run_folder / "report.html").exists()
 
 
-@pytest.mark.parametrize("work", EXPERIMENTS)
-def test_three_hosts(work: str, lab3: Lab, here: dict[str, Results], tmp_path: Path) -> None:
-    check_all_hosts(lab3, tmp_path, EXPERIMENTS[work], here[work])
+@pytest.mark.parametrize("work", mark_exhaustive(EXPERIMENTS, except_for=["quadratic"]))
+def test_three_hosts(work: str, lab3: Lab, here: Callable[[str], Results], tmp_path: Path) -> None:
+    check_all_hosts(lab3, tmp_path, EXPERIMENTS[work], here(work))
 
 
 @pytest.mark.parametrize("work", EXPERIMENTS)
-def test_ten_hosts(work: str, lab10: Lab, here: dict[str, Results], tmp_path: Path) -> None:
-    check_all_hosts(lab10, tmp_path, EXPERIMENTS[work], here[work])
+@pytest.mark.exhaustive
+def test_ten_hosts(work: str, lab10: Lab, here: Callable[[str], Results], tmp_path: Path) -> None:
+    check_all_hosts(lab10, tmp_path, EXPERIMENTS[work], here(work))
 
 
+@pytest.mark.exhaustive
 def test_code_is_copied_to_hosts_only_once(lab3: Lab, tmp_path: Path) -> None:
     """The hosts start without any code of this project."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder="/srv/fresh")
@@ -59,6 +61,7 @@ def test_code_is_copied_to_hosts_only_once(lab3: Lab, tmp_path: Path) -> None:
             assert run.output.count("copying the code to h1, h2, h3") == times
 
 
+@pytest.mark.exhaustive
 def test_concurrent_runs_on_the_same_hosts_do_not_interfere(lab3: Lab, tmp_path: Path) -> None:
     """Two runs overlap in their second arm, and each gives the same results as when run alone."""
     expected = inline_results(tmp_path / "here", long_experiment(1000))
@@ -112,7 +115,10 @@ def listening_ports(lab: Lab, i: int) -> set[int]:
     return {int(line.split()[3].rpartition(":")[2]) for line in lines}
 
 
-def test_clocks_minutes_apart_and_occupied_ports(lab3: Lab, here: dict[str, Results], tmp_path: Path) -> None:
+@pytest.mark.exhaustive
+def test_clocks_minutes_apart_and_occupied_ports(
+    lab3: Lab, here: Callable[[str], Results], tmp_path: Path
+) -> None:
     """Clock skew does not change the results, and ports that are in use are skipped."""
     if find_compiler() is None:
         pytest.skip("no C compiler; apt-get install tcc")
@@ -126,7 +132,7 @@ def test_clocks_minutes_apart_and_occupied_ports(lab3: Lab, here: dict[str, Resu
     ):
         seen = wait_for("nobody listens", lambda: listening_ports(lab3, 2) - {22, *taken}, START_TIMEOUT_S)
         assert run.wait_for_exit(300) == 0, run.output
-        assert run.results == here["quadratic"]
+        assert run.results == here("quadratic")
         began = {name: read_header(run, name)["start_unix_s"] for name in ("h1", "h2", "h3")}
     assert 180 < began["h2"] - began["h1"] < 300  # the clocks really were skewed
     assert -300 < began["h3"] - began["h1"] < -180

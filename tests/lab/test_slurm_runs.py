@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from pathlib import Path
 
@@ -14,8 +13,7 @@ from tests.lab.launching import START_TIMEOUT_S, Run, has_active_job, inline_res
 from tests.lab.slurm import Slurm
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.lab, pytest.mark.exhaustive, pytest.mark.timeout(600)]
-FULL = os.environ.get("DECENTRAL_FULL") == "1"
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 HOST_DETECTION_S = 10.0
 
 
@@ -57,6 +55,7 @@ def test_power_cut_of_a_slurm_node_is_detected_quickly(
         assert run.wait_for_exit() == 4, run.output  # neither the launcher nor salloc hangs
 
 
+@pytest.mark.exhaustive
 def test_jobs_of_a_lost_slurm_node_move_to_other_hosts(slurm3: Slurm, tmp_path: Path) -> None:
     """Without ``--no-kill``, Slurm would end the allocation as soon as one node fails."""
     with Run(tmp_path / "here", SWEEP, "--executor", "inline") as inline_run:

@@ -117,6 +117,7 @@ def test_custom_mean_matches_the_default_averaging(algorithm: str, tmp_path: Pat
     np.testing.assert_allclose(custom, averaged, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_byzpy_rules_give_the_expected_values() -> None:
     """byzpy's Krum sums the distances to n - f - 1 other models, whereas the paper uses n - f - 2."""
     require_package("byzpy")
@@ -136,7 +137,9 @@ def gram_krum(models: FloatArray, f: int) -> FloatArray:
     return chosen
 
 
-@pytest.mark.parametrize("name", ["byzpy:Krum", f"{__name__}:gram_krum"])
+@pytest.mark.parametrize(
+    "name", [pytest.param("byzpy:Krum", marks=pytest.mark.slow), f"{__name__}:gram_krum"]
+)
 def test_krum_does_not_choose_by_rounding_error(name: str) -> None:
     """The models differ by 1e-4 of their magnitude. The expected choice is computed from differences."""
     if name.startswith("byzpy"):
@@ -189,6 +192,7 @@ def test_invalid_rule_names_and_settings_are_rejected(
         apply_rule(name, **settings)
 
 
+@pytest.mark.slow
 def test_rules_and_attacks_in_the_documentation_are_accepted(tmp_path: Path) -> None:
     require_package("byzpy")
     (tmp_path / "base.toml").write_text(BASE)
