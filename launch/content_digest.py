@@ -43,6 +43,8 @@ _HEAP_TYPE = 1 << 9
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
 _CACHED_FUNCTION = type(cache(len))
+_ANNOTATION_FUNCTIONS = ("__annotate__", "__annotate_func__")
+"""The names of the functions that compute annotations since Python 3.14. Annotations are not hashed."""
 
 
 class UnreadableError(Exception):
@@ -272,6 +274,8 @@ def _select_variables(variables: Mapping[str, Any], names: Iterable[str]) -> lis
 
 def _is_user_attribute(name: str, value: object) -> bool:
     """Return whether a module or class attribute is user-defined rather than Python's own bookkeeping."""
+    if name in _ANNOTATION_FUNCTIONS:
+        return False
     special = name == "_abc_impl" or (name.startswith("__") and name.endswith("__"))
     return not special or type(value) in (FunctionType, staticmethod, classmethod, property)
 
@@ -307,6 +311,8 @@ def _class_parts(cls: type) -> Iterator[Any]:
 
 
 def _function_parts(function: FunctionType) -> Iterator[Any]:
+    if function.__name__ in _ANNOTATION_FUNCTIONS:  # decorators copy them to their wrappers
+        return
     variables, library = function.__globals__, _is_library(function)
     yield from (variables.get("__name__"), function.__code__.co_qualname)
     if library and _is_importable(function) and not is_users_module(sys.modules.get(function.__module__)):

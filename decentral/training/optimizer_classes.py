@@ -9,7 +9,6 @@ custom name refers to a class, or to a function that is called like one.
 from __future__ import annotations
 
 import importlib
-import inspect
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from decentral.errors import ConfigError, format_problem, suggest_choice
+from decentral.signatures import read_parameters
 from decentral.training.interfaces import TorchClass
 
 if TYPE_CHECKING:
@@ -226,7 +226,7 @@ def _instantiate(kind: Kind, key: str, requested: TorchClass, target: Any, **fix
     """
     name, settings = requested
     factory = find_factory(kind, name, key)
-    arguments = list(inspect.signature(factory).parameters.values())
+    arguments = list(read_parameters(factory).values())
     accepts_any = any(argument.kind is argument.VAR_KEYWORD for argument in arguments)
     accepted = [argument.name for argument in arguments[1:] if argument.name != "optimizer"]
     for setting, value in settings.items():

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import dataclasses
 import importlib
-import inspect
 import json
 import pkgutil
 import re
@@ -35,6 +34,7 @@ from decentral.errors import ConfigError, format_key_path, format_problem, sugge
 from decentral.files.text import NamesFile
 from decentral.launch.experiment.document import format_validation_error
 from decentral.launch.experiment.schema import COMPONENT_KEYS, Component, Kind
+from decentral.signatures import read_annotations, read_parameters
 
 INJECTED_FIELDS: Mapping[Kind, Mapping[str, str]] = {
     "algorithm": {
@@ -239,7 +239,7 @@ def algorithm_has_field(algorithm: str, field: str) -> bool | None:
 
 def requires_argument(cls: type, name: str) -> bool:
     """Return whether ``name`` is a required constructor argument of the dataclass ``cls``."""
-    argument = inspect.signature(cls).parameters.get(name)
+    argument = read_parameters(cls).get(name)
     return argument is not None and argument.default is argument.empty
 
 
@@ -293,8 +293,8 @@ def _resolve_annotation(cls: type, name: str) -> Any:
 
     Only this annotation is resolved, so the annotations of other fields cannot cause an error.
     """
-    owner = next(base for base in cls.__mro__ if name in vars(base).get("__annotations__", {}))
-    holder = type(owner.__name__, (), {"__annotations__": {name: owner.__annotations__[name]}})
+    owner = next(base for base in cls.__mro__ if name in read_annotations(base))
+    holder = type(owner.__name__, (), {"__annotations__": {name: read_annotations(owner)[name]}})
     try:
         return typing.get_type_hints(holder, vars(sys.modules[owner.__module__]), include_extras=True)[name]
     except (NameError, TypeError) as error:

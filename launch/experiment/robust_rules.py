@@ -22,6 +22,7 @@ from decentral.errors import ConfigError, format_key_path, format_problem, sugge
 from decentral.launch.experiment.registry import IMPORT_FAILURES, custom_module_name, locate_error
 from decentral.launch.experiment.schema import Component
 from decentral.mixing import Aggregator
+from decentral.signatures import read_parameters
 
 INSTALL_COMMANDS = {
     "byzpy": "pip install --no-deps byzpy==0.1.4",
@@ -165,7 +166,7 @@ def _check_setting_names(component: Component, key: str, function: Callable[...,
     """
     parameter_names = [
         name
-        for name, each in inspect.signature(function).parameters.items()
+        for name, each in read_parameters(function).items()
         if each.kind in (each.KEYWORD_ONLY, each.POSITIONAL_OR_KEYWORD)
     ]
     problems = [

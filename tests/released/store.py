@@ -7,7 +7,8 @@ documented interface, the platform, and three runs with checkpoints, logs and mo
 
 * ``all``: every algorithm on the quadratic task.
 * ``own``: a custom task and a custom algorithm.
-* ``features``: the three training engines, TCP, mobility, privacy, adversaries and DiLoCo.
+* ``features``: the three training engines, TCP, mobility, privacy, adversaries, DiLoCo, ``node.gradient``,
+  chained schedules, a learning rate per node and approximate bandwidth sharing.
 """
 
 from __future__ import annotations
@@ -162,6 +163,20 @@ name = "Eager"
 algorithm = "epidemic"
 data.name = "regression_tasks:BATCHNORM_MLP"
 train = { compile = false, drop_last = true }
+[[arm]]
+name = "Gradients"
+algorithm = "fedprox:FedProx"
+train.momentum = 0.0
+[arm.train.schedule]
+name = "SequentialLR"
+milestones = [20]
+schedulers = [{ name = "LinearLR", total_iters = 20 }, { name = "CosineAnnealingLR", T_max = 80 }]
+[[arm]]
+name = "Approximate"
+algorithm = { name = "divshare", recipients = 2 }
+fragments.count = 4
+train.lr = [0.02, 0.02, 0.02, 0.01, 0.01, 0.01]
+network = { tcp = true, contention = "both", concurrency = "all", sharing_tolerance = 0.02 }
 """
 CUSTOM_MODULE = '''"""A task and an algorithm of one's own."""
 
@@ -218,6 +233,10 @@ COMMANDS = [
     "status",
     "logs",
     "stop",
+    "repeat",
+    "help",
+    "convert",
+    "runs",
 ]
 
 
@@ -295,6 +314,7 @@ def main() -> None:
         folder = Path(scratch)
         (folder / "my_file.py").write_text(CUSTOM_MODULE, encoding="utf-8")
         shutil.copy(ROOT / "tests" / "regression" / "tasks.py", folder / "regression_tasks.py")
+        shutil.copy(ROOT / "examples" / "fedprox" / "fedprox.py", folder)
         for name, experiment in experiments.items():
             store_run(folder, name, experiment, program)
         (folder / "runs").rmdir()
