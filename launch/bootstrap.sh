@@ -11,7 +11,8 @@
 bootstrap_root=$(CDPATH='' cd -P -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd -P)
 bootstrap_venv="$bootstrap_root/.venv"
 bootstrap_stamp="$bootstrap_venv/decentral.stamp"
-bootstrap_log="$bootstrap_root/.venv.log"
+bootstrap_log="$bootstrap_venv/decentral.log"
+bootstrap_lock="$bootstrap_root/.venv.lock"
 
 say() { printf '%s: %s\n' "${0##*/}" "$*" >&2; }
 refuse() { say "$*" && exit 3; }
@@ -33,28 +34,77 @@ is_ready() {
     [[ ${stamp%$'\n'*} == "$(wanted_stamp "$version")" && (-z $1 || ${stamp##*$'\n'} == "extra $1") ]]
 }
 
-# find_python: set bootstrap_python to an interpreter that can create a virtual environment.
+# describe_obstacle PYTHON: print why the packages of constraints.txt do not exist for PYTHON, or nothing if they do.
+# The limits are those of torch. Update them, and docs/get-started.md, when its version changes.
+describe_obstacle() {
+    local system advice='To install other versions, see "Other versions of Python or Linux" in docs/get-started.md.'
+    system=$("$1" -I -c 'import platform as p; print(p.system(), p.machine(), *p.libc_ver())')
+    case $system in
+        "Darwin x86_64"*)
+            echo "$1 is a Python for Intel Macs, for which pip has no PyTorch 2.3 or newer. On Apple silicon, install" \
+                "a Python for arm64 and set PYTHON=... On an Intel Mac, see \"Intel Macs\" in docs/get-started.md." ;;
+        *" glibc 2.1"[0-9] | *" glibc 2.2"[0-7])
+            echo "this system has glibc ${system##* }, but the tested version of PyTorch needs glibc 2.28 or newer. $advice" ;;
+        Darwin* | *" glibc "*)
+            [[ $(version_of "$1") == 3.1[1-4].* ]] ||
+                echo "$1 is Python $(version_of "$1"), but the tested version of PyTorch needs Python 3.11 to 3.14." \
+                    "Install one of these and set PYTHON=/path/to/python. $advice" ;;
+        *) echo "this system has no glibc, which PyTorch needs. Use a system or container with Debian or Ubuntu, for example." ;;
+    esac
+}
+
+# find_python: set bootstrap_python to an interpreter that can create a virtual environment with the packages.
 find_python() {
-    local candidates=(python3.13 python3.12 python3.11 python3 python3.14) intel=''
+    local candidates=(python3.13 python3.12 python3.11 python3 python3.14) obstacle=''
     [[ ${PYTHON:-} ]] && candidates=("$PYTHON")
     for bootstrap_python in "${candidates[@]}"; do
         [[ $(version_of "$bootstrap_python") == 3.1[1-9].* ]] || continue
-        if [[ $("$bootstrap_python" -I -c 'import os; print(*os.uname()[::4])') == "Darwin x86_64" ]]; then
-            intel=$bootstrap_python
-        elif "$bootstrap_python" -I -c 'import ensurepip, venv' 2>/dev/null; then
-            return
-        fi
+        obstacle=$(describe_obstacle "$bootstrap_python")
+        [[ -z $obstacle ]] && "$bootstrap_python" -I -c 'import ensurepip, venv' 2>/dev/null && return
     done
-    [[ -z $intel ]] ||
-        refuse "$intel is a Python for Intel Macs, for which pip has no PyTorch 2.3 or newer. On Apple silicon, install" \
-            "a Python for arm64 and set PYTHON=... On an Intel Mac, see \"Intel Macs\" in docs/get-started.md."
-    refuse "decentral needs Python 3.11 or newer with venv and pip; ${candidates[*]}: none of these qualifies; install it" \
+    [[ -z $obstacle ]] || refuse "$obstacle"
+    refuse "decentral needs Python 3.11 to 3.14 with venv and pip; ${candidates[*]}: none of these qualifies; install it" \
         "(Debian, Ubuntu: apt install python3-venv; macOS: brew install python@3.13, or the installer from python.org)" \
         "or set PYTHON=..."
 }
 
-# lock FLAGS: lock file descriptor 9. The lock belongs to the open file, so it outlasts the Python that takes it.
-lock() { "$bootstrap_python" -I -c "from fcntl import *; flock(9, $1)"; }
+# call_flock FLAGS: lock file descriptor 9. The lock belongs to the open file, so it outlasts the Python that takes it.
+call_flock() { "$bootstrap_python" -I -c "from fcntl import *; flock(9, $1)"; }
+
+# lock: wait until no other process is setting up .venv, and keep the others out until unlock is called.
+lock() {
+    local error
+    : >>"$bootstrap_lock" || refuse "cannot write $bootstrap_lock; use a checkout of your own"
+    exec 9>>"$bootstrap_lock"
+    bootstrap_lock_folder=''
+    error=$(call_flock 'LOCK_EX | LOCK_NB' 2>&1) && return
+    if [[ $error == *BlockingIOError* ]]; then
+        say "waiting for another set-up of $bootstrap_venv"
+        call_flock LOCK_EX || refuse "could not lock $bootstrap_lock; run this again"
+    else
+        lock_with_folder
+    fi
+}
+
+# lock_with_folder: lock on a file system without flock. Only one process can create the folder.
+lock_with_folder() {
+    local folder="$bootstrap_lock.d" waited_s=0
+    local advice="if no other set-up is running, remove the folder $folder"
+    until mkdir -- "$folder" 2>/dev/null; do
+        ((waited_s > 0)) || say "waiting for another set-up of $bootstrap_venv; $advice"
+        ((waited_s < 3600)) || refuse "the other set-up has not ended after an hour; $advice"
+        sleep 1
+        waited_s=$((waited_s + 1))
+    done
+    bootstrap_lock_folder=$folder
+    trap unlock EXIT
+}
+
+unlock() {
+    exec 9>&-
+    [[ -z $bootstrap_lock_folder ]] || rmdir -- "$bootstrap_lock_folder"
+    bootstrap_lock_folder=''
+}
 
 # logged COMMAND...: run COMMAND with its output in the log. If it fails, print the end of the log and exit.
 logged() {
@@ -71,15 +121,10 @@ ensure_venv() {
         msys* | cygwin*) refuse "this script needs Linux or macOS; on Windows, install with pip (docs/get-started.md)" ;;
     esac
     find_python
-    exec 9>"$bootstrap_root/.venv.lock"
-    if ! lock 'LOCK_EX | LOCK_NB' 2>/dev/null; then
-        say "waiting for another set-up of $bootstrap_venv"
-        lock LOCK_EX || refuse "could not lock $bootstrap_root/.venv.lock; use a file system that supports locks"
-    fi
-    is_ready "$extra" && exec 9>&- && return
-    if [[ -r $bootstrap_stamp ]]; then
-        made_for=$(head -n 2 -- "$bootstrap_stamp")
-    elif [[ -d $bootstrap_venv && $(ls -A -- "$bootstrap_venv") ]]; then
+    lock
+    is_ready "$extra" && unlock && return
+    [[ -r $bootstrap_stamp ]] && made_for=$(head -n 2 -- "$bootstrap_stamp")
+    if [[ $made_for != unfinished && $made_for != python*$'\n'root* && $(ls -A -- "$bootstrap_venv" 2>/dev/null) ]]; then
         refuse "$bootstrap_venv was not made by this script; move it away, then run this again"
     fi
     wanted=$(wanted_stamp "$(version_of "$bootstrap_python")") # hash the files now: they may change while pip runs
@@ -87,7 +132,8 @@ ensure_venv() {
     echo unfinished >"$bootstrap_stamp" # if the set-up is killed, the next call recreates the environment
     if [[ $made_for != "$(head -n 2 <<<"$wanted")" ]]; then
         say "making $bootstrap_venv with Python $(version_of "$bootstrap_python") ($bootstrap_python)"
-        find -H "$bootstrap_venv" -mindepth 1 ! -path "$bootstrap_stamp" -delete
+        # Remove only what venv has created. For example, src/ holds the user's checkouts from `pip install -e URL`.
+        rm -rf -- "$bootstrap_venv"/{bin,include,lib,lib64,pyvenv.cfg}
         logged "$bootstrap_python" -I -m venv -- "$bootstrap_venv"
     fi
     say "installing the packages of constraints.txt (minutes the first time; log: $bootstrap_log)"
@@ -97,6 +143,6 @@ ensure_venv() {
         --constraint constraints.txt --editable ".${extra:+[$extra]}"
     cd -- "$OLDPWD" || exit
     printf '%s\nextra %s\n' "$wanted" "${extra:-none}" >"$bootstrap_stamp"
-    exec 9>&-
+    unlock
     say "ready"
 }

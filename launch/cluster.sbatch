@@ -30,7 +30,7 @@
 ##SBATCH --constraint=NAME
 # Request GPUs per host for train.device = "cuda" or "auto". --exclusive alone provides no GPUs.
 ##SBATCH --gres=gpu:4
-# Where Python 3.11 or newer comes from a module, load it here, for example:
+# Where Python 3.11 to 3.14 comes from a module, load it here, for example:
 # module load python/3.11
 
 set -euo pipefail

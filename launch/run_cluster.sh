@@ -12,7 +12,7 @@
 # index. Datasets are copied only with --send-data. --slurm uses the current allocation of salloc; for sbatch, use
 # cluster.sbatch. --resume continues a run that was stopped. --detach lets the run continue in the background.
 #
-# PYTHON selects the Python for .venv (3.11 or newer). bootstrap.sh describes what pip installs, and from where.
+# PYTHON selects the Python for .venv (3.11 to 3.14). bootstrap.sh describes what pip installs, and from where.
 # Exit codes: 0 done, 2 wrong usage or configuration, 3 a requirement is not met, 4 a node or host failed,
 # 5 interrupted, 6 a real-time run could not keep pace (--strict).
 set -euo pipefail

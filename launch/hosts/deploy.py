@@ -592,7 +592,7 @@ class _Deployment:
                 f"pip (it needs a package index that this host can reach) failed: {' / '.join(output)}; "
                 f"downloading for {self.plan.platform} on this machine failed too: {error}; give pip on "
                 "either machine an index that has these versions, or set python = ... for this host to a "
-                "Python that has the packages"
+                f"Python that has the packages{_explain_missing_wheels(self.plan.platform)}"
             ) from error
         files, folder = (
             {str(wheels[0].parent): [wheel.name for wheel in wheels]},
@@ -602,6 +602,21 @@ class _Deployment:
         self._copy("the downloaded packages", folder, files, by_content=True)
         request |= {"requirements": [], "wheels": [f"{folder}/{wheel.name}" for wheel in wheels]}
         self.connection.ask("install", _PIP_TIMEOUT_S, **request)
+
+
+def _explain_missing_wheels(host_platform: Platform) -> str:
+    """Return advice to append to an error if the launcher's package versions may not exist for a host."""
+    if host_platform.libc and _parse_version(host_platform.libc) < [2, 28]:
+        return (
+            ". Recent versions of torch and numpy need glibc 2.28. Install decentral on this host, and start "
+            'the run there (see "Other versions of Python or Linux" in docs/get-started.md)'
+        )
+    if _parse_version(host_platform.python)[1] != sys.version_info[1]:
+        return (
+            f". If these versions do not exist for Python {host_platform.python}, install "
+            f"python3.{sys.version_info[1]} on the host"
+        )
+    return ""
 
 
 def _with_planned_python(plan: DeploymentPlan) -> Host:

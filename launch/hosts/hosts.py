@@ -121,7 +121,8 @@ LAUNCHER_PATH_PREFIX = "="
 
 On another host, that path may belong to another user, so the owner is checked before it is run.
 """
-_NEWEST_PYTHON_MINOR = 15
+_OTHER_PYTHONS = ("python3.14", "python3.13", "python3.12", "python3.11", "python3.15")
+"""Further Pythons to try on a host. Python 3.15 comes last, because the pinned torch does not support it."""
 
 
 class HostKind:
@@ -178,9 +179,8 @@ class HostKind:
         """
         if host.python is not None or host.local:
             return [host.python or sys.executable]
-        other_versions = [f"python3.{minor}" for minor in range(_NEWEST_PYTHON_MINOR, 10, -1)]
         launcher_python = sys.executable if self.shared_disk_hint else LAUNCHER_PATH_PREFIX + sys.executable
-        return [launcher_python, f"python3.{sys.version_info[1]}", "python3", *other_versions]
+        return [launcher_python, f"python3.{sys.version_info[1]}", "python3", *_OTHER_PYTHONS]
 
 
 SSH_VARIABLE = "DECENTRAL_SSH"

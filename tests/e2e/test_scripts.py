@@ -24,7 +24,7 @@ RUN, CHECK = "launch/run_cluster.sh", "tests/run.sh"
 SCRIPTS = ("launch/bootstrap.sh", RUN, CHECK, ".ci/run", ".ci/quick")
 FILES = ("setup.cfg", "pyproject.toml", "constraints.txt", *SCRIPTS)
 TOOLS = (
-    *("bash", "env", "dirname", "id", "ls", "find", "mkdir"),
+    *("bash", "env", "dirname", "id", "ls", "find", "mkdir", "rmdir", "sleep"),
     *("touch", "mv", "rm", "cp", "cat", "chmod", "tail", "head", "printf"),
 )
 # Before macOS 12.3, readlink had no option -f.
@@ -42,8 +42,11 @@ note() { printf '%s\n' "$*" >>"$NOTES"; }
 case "$*" in
     --version) echo "Python @VERSION@" ;;
     "-I -c import ensurepip, venv") exit @NO_VENV@ ;;
-    "-I -c import os; print(*os.uname()[::4])") echo "@MACHINE@" ;;
-    "-I -c from fcntl import "*) exec "$REAL_PYTHON" -S "$@" ;;
+    "-I -c import platform "*) echo "@MACHINE@" ;;
+    "-I -c from fcntl import "*)
+        if [[ ${NO_FLOCK:-} ]]; then echo "OSError: [Errno 38] Function not implemented" >&2; exit 1; fi
+        exec "$REAL_PYTHON" -S "$@"
+        ;;
     "-I -m venv -- "*)
         note venv
         mkdir -p "$5/bin"
@@ -143,7 +146,7 @@ def test_script_selects_a_suitable_python(bare: Checkout) -> None:
     bare.python("python3.13", "3.13.0", venv=False)
     code, _, stderr = bare.run(RUN)
     assert code == 3
-    assert "needs Python 3.11 or newer with venv and pip" in stderr
+    assert "needs Python 3.11 to 3.14 with venv and pip" in stderr
     bare.python("python3.11", "3.11.9")
     code, _, stderr = bare.run(RUN, PYTHON=bare.python("old", "3.10.14"))
     assert code == 3
@@ -171,6 +174,28 @@ def test_python_for_intel_macs_is_refused_or_passed_over(bare: Checkout) -> None
     assert bare.pop_calls() == []
     bare.python("python3.12", "3.12.4")
     assert "with Python 3.12.4" in bare.run(RUN)[2]
+
+
+def test_python_without_the_pinned_torch_is_refused_or_passed_over(bare: Checkout) -> None:
+    bare.python("python3", "3.15.1", machine="Linux x86_64 glibc 2.28")
+    code, _, stderr = bare.run(RUN)
+    assert code == 3
+    assert "python3 is Python 3.15.1, but the tested version of PyTorch needs Python 3.11 to 3.14" in stderr
+    assert bare.pop_calls() == []
+    bare.python("python3.14", "3.14.2", machine="Linux x86_64 glibc 2.28")
+    assert "with Python 3.14.2" in bare.run(RUN)[2]
+
+
+@pytest.mark.parametrize(
+    ("libc", "message"),
+    [("glibc 2.17", "has glibc 2.17"), ("glibc 2.27", "needs glibc 2.28"), (" ", "has no glibc")],
+)
+def test_linux_without_the_pinned_torch_is_refused(bare: Checkout, libc: str, message: str) -> None:
+    bare.python("python3", "3.11.9", machine=f"Linux x86_64 {libc}")
+    code, _, stderr = bare.run(RUN)
+    assert code == 3
+    assert message in stderr
+    assert bare.pop_calls() == []
 
 
 def test_git_bash_on_windows_is_sent_to_pip(checkout: Checkout) -> None:
@@ -249,34 +274,51 @@ def test_setup_steps_are_repeated_when_their_inputs_change(
     assert checkout.pop_calls() == done
 
 
-def test_environment_created_by_the_user_is_left_alone(checkout: Checkout) -> None:
+def test_new_environment_keeps_the_files_of_the_user(checkout: Checkout) -> None:
+    assert checkout.run(RUN)[0] == 0
+    kept = [checkout.root / name for name in (".venv.log", ".venv.lock", ".venv/src/mine.py")]
+    old_package = checkout.root / ".venv" / "lib" / "package.py"
+    for path in (*kept, old_package):
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("content")
+    assert checkout.run(RUN, PYTHON=checkout.python("newer", "3.12.4"))[0] == 0
+    assert [path.read_text() for path in kept] == ["content"] * 3
+    assert not old_package.exists()
+
+
+@pytest.mark.parametrize("name", ["pyvenv.cfg", "decentral.stamp"])
+def test_environment_created_by_the_user_is_left_alone(checkout: Checkout, name: str) -> None:
     (checkout.root / ".venv").mkdir()
-    (checkout.root / ".venv" / "pyvenv.cfg").touch()
+    (checkout.root / ".venv" / name).write_text("mine")
     code, _, stderr = checkout.run(RUN)
     assert code == 3
     assert "was not made by this script" in stderr
     assert checkout.pop_calls() == []
 
 
-def test_pips_failure_is_shown_and_tried_again_next_time(checkout: Checkout) -> None:
-    code, _, stderr = checkout.run(RUN, PIP_SAYS="ERROR: No matching distribution found for torch")
+@pytest.mark.parametrize("no_flock", ["", "1"])
+def test_pips_failure_is_shown_and_tried_again_next_time(checkout: Checkout, no_flock: str) -> None:
+    error = "ERROR: No matching distribution found for torch"
+    code, _, stderr = checkout.run(RUN, PIP_SAYS=error, NO_FLOCK=no_flock)
     assert code == 3
     assert "No matching distribution" in stderr
-    assert checkout.run(RUN)[0] == 0
+    assert checkout.run(RUN, NO_FLOCK=no_flock)[0] == 0
     assert checkout.pop_calls() == ["venv", "pip ."] * 2
 
 
-@pytest.mark.parametrize("killed", [False, True])
+@pytest.mark.parametrize(
+    ("killed", "no_flock"), [(False, ""), (True, ""), pytest.param(False, "1", marks=pytest.mark.slow)]
+)
 def test_second_script_waits_for_setup_or_redoes_a_killed_one(
-    killed: bool, checkout: Checkout, tmp_path: Path
+    killed: bool, no_flock: str, checkout: Checkout, tmp_path: Path
 ) -> None:
     for name in ("pip.begun", "pip.go"):
         os.mkfifo(tmp_path / name)
-    with checkout.start(RUN, PIP_BLOCKS=str(tmp_path / "pip")) as first:
+    with checkout.start(RUN, PIP_BLOCKS=str(tmp_path / "pip"), NO_FLOCK=no_flock) as first:
         (tmp_path / "pip.begun").read_text()
         if killed:
             os.killpg(first.pid, signal.SIGKILL)
-        with checkout.start(RUN) as second:
+        with checkout.start(RUN, NO_FLOCK=no_flock) as second:
             if not killed:
                 assert "waiting for another set-up" in second.stderr.readline()
                 (tmp_path / "pip.go").write_text("")

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import zlib
 from pathlib import Path
+from typing import Any
 
 import pytest
 from packaging.requirements import Requirement
@@ -139,6 +140,24 @@ def test_a_version_without_a_linux_build_is_reported(
     next(index.glob("fake_torch-2.0*")).unlink()
     pattern = r"no ensurepip; downloading for Python 3\..* on Linux .* failed too: .*fake-torch.*; give pip"
     with pytest.raises(PreflightError, match=pattern):
+        lab.deploy(lab.host("h1"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("libc", "advice"),
+    [("2.17", "need glibc 2.28. Install decentral on this host"), ("2.28", "Python 3.99.0, install python3")],
+)
+def test_a_host_for_which_the_versions_do_not_exist_gets_advice(
+    *, libc: str, advice: str, lab: Lab, site: Path, index: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def describe_host(facts: dict[str, Any]) -> Platform:
+        return Platform(facts["soabi"], libc, facts["markers"] | {"python_full_version": "3.99.0"})
+
+    remove_venv(lab, monkeypatch)
+    next(index.glob("fake_torch-2.0*")).unlink()
+    monkeypatch.setattr(Platform, "from_facts", describe_host)
+    with pytest.raises(PreflightError, match=advice):
         lab.deploy(lab.host("h1"))
 
 
