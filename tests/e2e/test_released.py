@@ -1,7 +1,7 @@
 """Experiments, programs and runs from released versions still work with this version.
 
-The archives in tests/released were made by tests/released/store.py. The folders in ../shared/released are not
-part of the repository, and their tests are skipped without them.
+The archives in tests/released were made by tests/released/store.py. DECENTRAL_RELEASED names a folder with
+further runs, which are not part of the repository. Their tests are skipped without it.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import hashlib
 import json
+import os
 import pkgutil
 import re
 import shutil
@@ -43,7 +44,11 @@ from tests.support.released_runs import unpack
 from tests.support.user_programs import PROGRAM, run_command
 
 pytestmark = pytest.mark.timeout(900)
-RELEASES = {"4ed473b": ("all", "own"), "4cd385f7": ("all", "own", "features")}
+RELEASES = {
+    "4ed473b": ("all", "own"),
+    "4cd385f7": ("all", "own", "features"),
+    "a525c882": ("all", "own", "features"),
+}
 """The runs in the archive of each release."""
 RUNS = [(release, name) for release, names in RELEASES.items() for name in names]
 ROUNDING_NOISE = {"Pairs": [*range(6), *range(60, 66)]}
@@ -53,8 +58,10 @@ They are the bias before a BatchNorm layer, and the layer's running mean. The gr
 rounding noise, which AdamW scales up to full steps.
 """
 IMPORTS = tomllib.loads((ROOT / "tests" / "released" / "imports.toml").read_text(encoding="utf-8"))
-SHARED = ROOT.parent / "shared" / "released"
-needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="there is no ../shared/released")
+SHARED = Path(os.environ.get("DECENTRAL_RELEASED", "")).absolute()
+needs_shared = pytest.mark.skipif(
+    not os.environ.get("DECENTRAL_RELEASED"), reason="DECENTRAL_RELEASED is not set"
+)
 
 
 def read_manifest(run: Path) -> dict[str, Any]:
@@ -65,7 +72,7 @@ def has_same_kernels(manifest: Mapping[str, Any]) -> bool:
     """Return whether torch and numpy have the versions and the default kernels of a run on AMD EPYC.
 
     MKL also chooses kernels by vendor. On an Intel Xeon (Skylake), that changes the run ``own`` of the first
-    release, but neither its run ``all`` nor its checksums in ../shared/released.
+    release, but neither its run ``all`` nor its checksums in DECENTRAL_RELEASED.
     """
     return has_avx512() and all(manifest["versions"][name] == version(name) for name in ("torch", "numpy"))
 
@@ -211,7 +218,7 @@ def test_stored_jobs_are_done_only_while_intact(release: str, name: str, tmp_pat
             (folder / file).write_bytes(content)
 
 
-# The folders in ../shared/released
+# The folders in DECENTRAL_RELEASED
 
 
 def copy_shared(release: str, folder: Path) -> Path:
