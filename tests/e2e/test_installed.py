@@ -1,4 +1,4 @@
-"""The installed wheel works with conda-forge's Python and the lowest supported package versions."""
+"""The installed wheel works with the lowest supported package versions, and on Python 3.14."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 CUSTOM_MODEL_PAGE = (ROOT / "docs" / "own-model.md").read_text(encoding="utf-8")
 MODEL = re.findall(r"```python\n(# my_file\.py.*?)```", CUSTOM_MODEL_PAGE, re.DOTALL)[0]
@@ -29,6 +29,58 @@ if __name__ == "__main__":
     run = dc.run("my.toml", seeds=[1], set={"data.name": "nodes:TASK", "run.max_rounds": 3})
     print(len(run.scores), run.summary["node_avg"].between(0.3, 1).all())
 """
+EXAMPLES_SCRIPT = """
+from pathlib import Path
+
+import decentral as dc
+
+for file in sorted(Path("examples").glob("*/experiment.toml")):
+    run = dc.run(file, seeds=[1], set={"run.max_rounds": 2}, executor="inline", report=False)
+    print("finished", file.parent.name, run.summary["node_avg"].notna().all())
+"""
+LAZY_MODULE = """
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar
+
+import torch
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from decentral.node import Node
+    from decentral.topology.graphs import Topology
+
+
+@dataclass(frozen=True, kw_only=True)
+class Solo:
+    synchronous: ClassVar[bool] = False
+    local_steps: int
+    topology: Topology
+    scale: Factor = 0.5
+
+    def run(self, node: Node) -> None:
+        node.fragments()
+        for _ in node.rounds():
+            node.train(steps=self.local_steps)
+
+
+class Plain(torch.optim.SGD):
+    def __init__(self, parameters: Iterable, lr: float) -> None:
+        super().__init__(parameters, lr=lr)
+
+
+Factor = float
+"""
+"""Annotations that are valid since Python 3.14: their names are defined later, or never."""
+LAZY_EXPERIMENT = """
+name = "lazy"
+nodes = 3
+topology = "ring"
+algorithm = { name = "lazy:Solo", scale = 0.25 }
+data.name = "digits"
+train = { lr = 0.05, batch = 2, local_steps = 1, optimizer = "lazy:Plain" }
+run = { max_rounds = 2, test_after = 1 }
+"""
 
 
 class Environment:
@@ -37,6 +89,7 @@ class Environment:
     def __init__(self, path: Path, folder: Path) -> None:
         self.path, self.folder = path, folder
         self.variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+        self.variables.pop("PYTHONDONTWRITEBYTECODE", None)  # Modules are compiled once, on first use.
 
     def run(self, *arguments: str) -> str:
         """Run a program of this environment, assert that it succeeds, and return its output."""
@@ -53,49 +106,71 @@ class Environment:
         assert result.returncode == 0, result.stdout
         return result.stdout
 
+    def create(self, python: str, torch: str) -> None:
+        """Install Python and torch from conda-forge, because PyPI has only torch's large CUDA build."""
+        packages = [f"python={python}", "pip", f"pytorch={torch}=cpu_generic*", "libopenblas=*=openmp*"]
+        command = ["micromamba", "create", "-y", "-q", "--no-pyc", "-p", str(self.path), "-c", "conda-forge"]
+        subprocess.run([*command, *packages], check=True)
+
+    def install(self, *arguments: str) -> None:
+        """Build decentral and install it, with further ``arguments`` for pip."""
+        # By default, setuptools builds in the checkout, where parallel tests would collide.
+        settings = self.path / "build.cfg"
+        settings.write_text(f"[build]\nbuild_base = {self.path}/build\n[egg_info]\negg_base = {self.path}\n")
+        self.variables["DIST_EXTRA_CONFIG"] = str(settings)
+        self.run("pip", "install", "-q", "--no-compile", str(ROOT), *arguments)
+
     def packages(self) -> set[str]:
         """Return the names of the entries in site-packages."""
-        return set(os.listdir(self.path / "lib" / "python3.11" / "site-packages")) - {"__pycache__"}
+        return {path.name for path in self.path.glob("lib/python*/site-packages/*")} - {"__pycache__"}
 
 
-@pytest.fixture(scope="module")
-def user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Environment]:
-    micromamba = shutil.which("micromamba")
-    if micromamba is None:
+@pytest.fixture
+def user(tmp_path: Path) -> Iterator[Environment]:
+    """An environment that the test must create. That takes a minute, so each test checks several things."""
+    if shutil.which("micromamba") is None:
         pytest.skip("micromamba is needed to install Python")
-    folder = tmp_path_factory.mktemp("user")
-    environment = Environment(folder / "environment", folder / "empty")
+    environment = Environment(tmp_path / "environment", tmp_path / "empty")
     environment.folder.mkdir()
-    torch = re.findall(r"^torch==(.*)", (ROOT / "tests" / "lowest.txt").read_text(), re.MULTILINE)[0]
-    requirements = ["python=3.11", "pip", f"pytorch={torch}=cpu_generic*", "libopenblas=*=openmp*"]
-    create = [
-        micromamba,
-        "create",
-        "-y",
-        "-q",
-        "-p",
-        str(environment.path),
-        "-c",
-        "conda-forge",
-        *requirements,
-    ]
-    subprocess.run(create, check=True, capture_output=True)
-    environment.run("pip", "wheel", "-q", "--no-deps", "-w", str(folder), str(ROOT))
-    (wheel,) = folder.glob("*.whl")
-    lowest = ("-c", str(ROOT / "tests" / "lowest.txt"))
-    environment.run("pip", "install", "-q", *lowest, str(wheel))
-    with_decentral = environment.packages()
-    environment.run("pip", "uninstall", "-q", "-y", "decentral")
-    without_decentral = environment.packages()
-    assert {name.partition("-")[0] for name in with_decentral - without_decentral} == {"decentral"}
-    environment.run("pip", "install", "-q", "--no-deps", str(wheel))
-    (environment.folder / "my.toml").write_text(EXPERIMENT, encoding="utf-8")
     yield environment
-    environment.run("pip", "uninstall", "-q", "-y", "decentral")
-    assert environment.packages() == without_decentral
+    shutil.rmtree(environment.path, ignore_errors=True)
 
 
-def test_readme_experiment_runs_and_writes_a_report(user: Environment) -> None:
+def test_examples_and_lazy_annotations_work_on_python_3_14(user: Environment, tmp_path: Path) -> None:
+    user.create(python="3.14", torch="2.10")
+    constraints = tmp_path / "constraints.txt"
+    constraints.write_text(re.sub(r"(?m)^torch==.*", "", (ROOT / "constraints.txt").read_text()))
+    user.install("-c", str(constraints), "pytest")
+
+    shutil.copytree(ROOT / "examples", user.folder / "examples")
+    finished = re.findall(r"finished (\w+) True", user.run("python", "-c", EXAMPLES_SCRIPT))
+    assert finished == sorted(path.stem for path in ROOT.glob("examples/*/*.py"))
+
+    (user.folder / "lazy.py").write_text(LAZY_MODULE, encoding="utf-8")
+    (user.folder / "lazy.toml").write_text(LAZY_EXPERIMENT, encoding="utf-8")
+    assert "reused" not in user.run("decentral", "run", "lazy.toml")
+    assert "reused" in user.run("decentral", "run", "lazy.toml", "--reuse", "--no-report")
+
+    shutil.copy(ROOT / "tests" / "unit" / "launch" / "test_content_digest.py", user.folder)
+    user.run("pytest", f"--basetemp={tmp_path / 'pytest'}", "test_content_digest.py")
+
+
+def test_installed_copy_works_with_the_lowest_versions(user: Environment) -> None:
+    lowest = ROOT / "tests" / "lowest.txt"
+    user.create(python="3.11", torch=re.findall(r"(?m)^torch==(.*)", lowest.read_text())[0])
+    user.install("-c", str(lowest))
+    installed = user.packages()
+    (user.folder / "my.toml").write_text(EXPERIMENT, encoding="utf-8")
+
+    check_readme_experiment_runs_and_writes_a_report(user)
+    check_user_module_may_share_its_name_with_a_subpackage(user)
+    check_interrupted_run_resumes(user)
+
+    user.run("pip", "uninstall", "-q", "-y", "decentral")
+    assert user.packages() == {name for name in installed if name.partition("-")[0] != "decentral"}
+
+
+def check_readme_experiment_runs_and_writes_a_report(user: Environment) -> None:
     output = user.run("decentral", "run", "my.toml", "--seeds", "1", "--set", "run.max_rounds=8")
     assert "reached 70 % accuracy" in output
     (run,) = user.folder.glob("results/runs/one-minute-*")
@@ -106,13 +181,13 @@ def test_readme_experiment_runs_and_writes_a_report(user: Environment) -> None:
     shutil.rmtree(run)
 
 
-def test_user_module_may_share_its_name_with_a_subpackage(user: Environment) -> None:
+def check_user_module_may_share_its_name_with_a_subpackage(user: Environment) -> None:
     (user.folder / "nodes.py").write_text(MODEL, encoding="utf-8")
     (user.folder / "script.py").write_text(SCRIPT, encoding="utf-8")
     assert re.search(r"^\d+ True$", user.run("python", "script.py"), re.MULTILINE)
 
 
-def test_interrupted_run_resumes(user: Environment) -> None:
+def check_interrupted_run_resumes(user: Environment) -> None:
     options = ("--set", "run.time_limit_s=6", "--set", "checkpoint.every=5", "--seeds", "1", "--out", "cut")
     command = [f"{user.path}/bin/decentral", "run", "my.toml", *options]
     with subprocess.Popen(command, cwd=user.folder, env=user.variables, stderr=subprocess.DEVNULL) as process:

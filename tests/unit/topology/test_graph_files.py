@@ -193,7 +193,7 @@ def test_text_is_read_with_its_byte_order_mark(tmp_path: Path, encoding: str) ->
         ("3 2\n1 2\n1 3\n", "different graphs; if the line `3 2`"),
         ("[1, 2]", "entry 0 is not a list"),
         ("{}", "is not a graph"),
-        ("[" * 100_000, "cannot be read as JSON (maximum recursion"),
+        ("[" * 100_000, "while decoding a JSON array"),
         (
             '{"nodes": [{"id": 1}], "links": [{"source": 1, "target": 2}]}',
             "lists 1 nodes, but its links",
