@@ -7,25 +7,21 @@ Nothing is downloaded automatically. ``PublishedDataset.find`` reports missing f
 from __future__ import annotations
 
 import os
-import shutil
 import tarfile
 import tempfile
-import urllib.request
 import zipfile
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from functools import partial
-from http.client import HTTPException
 from pathlib import Path
-from urllib.error import URLError
 
+from decentral.data.http_transfer import TransferInterrupted, download_file
 from decentral.data.storage import data_folder, explain_write_errors, file_lock, file_md5
 from decentral.errors import DataError
+from decentral.launch.hosts.probe import can_claim, claim_folder, remove_if_owned
 from decentral.system import CERTIFICATE_ADVICE, retry_while_in_use
-
-_TIMEOUT_S = 30.0
-"""The time in seconds after which a download fails if the server sends nothing."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,31 +69,46 @@ class PublishedDataset:
     def fetch(self) -> Path:
         """Download the dataset into the data folder if necessary, and return the dataset's folder.
 
-        Several processes may call this method at once. One of them downloads the files while the others wait.
+        Existing files are never replaced. An interrupted download continues at the next call. Several
+        processes may call this method at once.
 
         Raises:
-            DataError: the download failed, or the downloaded files differ from the published ones.
+            DataError: the download failed, or existing or downloaded files differ from the published ones.
             PreflightError: the data folder cannot be written.
         """
         folder = data_folder() / self.folder
-        with file_lock(folder.with_name(f".{self.folder}.lock")), explain_write_errors(folder.parent):
-            if self._describe_problems(folder, contents=True):
-                with tempfile.TemporaryDirectory(
-                    prefix=f".{self.folder}.", dir=folder.parent, ignore_cleanup_errors=True
-                ) as scratch:
-                    try:
-                        self._download(Path(scratch))
-                    except (URLError, HTTPException, TimeoutError, ConnectionError, DataError) as error:
-                        advice = (
-                            f"download the dataset yourself and put {', '.join(self.files)} into {folder}"
-                        )
-                        if CERTIFICATE_ADVICE and "CERTIFICATE_VERIFY_FAILED" in str(error):
-                            advice = f"{CERTIFICATE_ADVICE}, or {advice}"
-                        raise DataError(f"cannot download {self.url}: {error}; {advice}") from error
+        lock = folder.with_name(f".{self.folder}.lock")
+        with file_lock(lock) as locked, explain_write_errors(folder.parent):
+            missing = self._select_missing(folder)
+            if not missing.files:
+                return folder
+            try:
+                with _scratch_folder(folder, locked=locked) as scratch:
+                    missing._download(scratch)
                     folder.mkdir(exist_ok=True)
-                    for name in self.files:
-                        retry_while_in_use(partial(Path(scratch, name).replace, folder / name))
+                    for name in missing._select_missing(folder).files:  # Files may have appeared meanwhile.
+                        retry_while_in_use(partial((scratch / name).rename, folder / name))
+            except DataError as error:
+                advice = f"download the dataset yourself and put {', '.join(missing.files)} into {folder}"
+                if isinstance(error, TransferInterrupted):
+                    advice = f"run this command again, or {advice}"
+                elif CERTIFICATE_ADVICE and "CERTIFICATE_VERIFY_FAILED" in str(error):
+                    advice = f"{CERTIFICATE_ADVICE}, or {advice}"
+                raise DataError(f"cannot download {self.url}: {error}; {advice}") from error
         return folder
+
+    def _select_missing(self, folder: Path) -> PublishedDataset:
+        """Return the part of the dataset that ``folder`` lacks.
+
+        Raises:
+            DataError: a file in ``folder`` differs from the published one.
+        """
+        present = {name: check for name, check in self.files.items() if os.path.lexists(folder / name)}
+        if problems := replace(self, files=present)._describe_problems(folder, contents=True):
+            raise DataError(
+                f"{folder}: {problems}; a download never replaces a file or link, so move these away first"
+            )
+        return replace(self, files={name: check for name, check in self.files.items() if name not in present})
 
     def _describe_problems(self, folder: Path, *, contents: bool, verify: bool = True) -> str:
         """Describe the missing or wrong files in ``folder``, or return "" if there are none."""
@@ -121,9 +132,9 @@ class PublishedDataset:
             raise DataError("DECENTRAL_OFFLINE is set, which disables downloads; unset it to allow them")
         if self.url.endswith("/"):
             for name in self.files:
-                _download_file(self.url + name, folder / name)
+                download_file(self.url + name, folder / name)
         else:
-            _download_file(self.url, folder / ".archive")
+            download_file(self.url, folder / ".archive")
             self._unpack(folder / ".archive", folder)
         if problems := self._describe_problems(folder, contents=True):
             raise DataError(problems)
@@ -137,9 +148,26 @@ class PublishedDataset:
             raise DataError(f"the archive is damaged ({error})") from error
 
 
-def _download_file(url: str, path: Path) -> None:
-    with urllib.request.urlopen(url, timeout=_TIMEOUT_S) as response, path.open("wb") as file:
-        shutil.copyfileobj(response, file)
+@contextmanager
+def _scratch_folder(target: Path, *, locked: bool) -> Iterator[Path]:
+    """Yield a folder beside ``target`` for a download, and keep it only if the download can continue later.
+
+    Without a lock, each process needs its own folder, which no later download will find.
+    """
+    scratch = target.with_name(f".{target.name}.download")
+    can_continue = locked and not scratch.is_symlink() and can_claim(scratch)
+    if not can_continue:
+        scratch = Path(tempfile.mkdtemp(prefix=f"{scratch.name}.", dir=target.parent))
+    claim_folder(scratch)
+    keep = False
+    try:
+        yield scratch
+    except (TransferInterrupted, KeyboardInterrupt):
+        keep = can_continue
+        raise
+    finally:
+        if not keep:
+            remove_if_owned(scratch)
 
 
 def _read_members(archive: Path, names: Iterable[str]) -> Iterator[bytes]:

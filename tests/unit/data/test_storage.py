@@ -11,6 +11,7 @@ import tarfile
 import threading
 import zipfile
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -18,7 +19,7 @@ import numpy as np
 import pytest
 
 from decentral import AnyArray
-from decentral.data import storage
+from decentral.data import http_transfer, storage
 from decentral.data.download import PublishedDataset
 from decentral.errors import DataError, PreflightError
 
@@ -29,6 +30,7 @@ def own_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DECENTRAL_CACHE", str(tmp_path / "cache"))
     monkeypatch.delenv("DECENTRAL_OFFLINE", raising=False)
     monkeypatch.setenv("no_proxy", "127.0.0.1")
+    monkeypatch.setattr(http_transfer, "_RETRY_DELAYS_S", (0, 0))
 
 
 class Site:
@@ -37,17 +39,35 @@ class Site:
     def __init__(self) -> None:
         site = self
         self.content = b""
-        self.requests = 0
+        self.starts: list[int] = []
+        """The first byte that each request has asked for."""
+        self.faults: list[str] = []
+        """What goes wrong in the next requests: "busy", or "cut" or "stall" after 10 bytes."""
+        self.has_ranges = True
 
         class Handler(BaseHTTPRequestHandler):
             def log_message(self, format: str, *args: object) -> None:
                 pass
 
             def do_GET(self) -> None:
-                site.requests += 1
-                self.send_response(200 if site.content else 404)
+                site.starts.append(int(self.headers.get("Range", "bytes=0-")[6:-1]))
+                start = site.starts[-1] if site.has_ranges else 0
+                fault = site.faults.pop(0) if site.faults else ""
+                size = len(site.content)
+                if fault == "busy":
+                    self.send_error(503)
+                    return
+                if start >= size:
+                    self.send_error(416 if size else 404)
+                    return
+                self.send_response(206 if start else 200)
+                self.send_header("Content-Length", str(size - start))
+                if start:
+                    self.send_header("Content-Range", f"bytes {start}-{size - 1}/{size}")
                 self.end_headers()
-                self.wfile.write(site.content)
+                self.wfile.write(site.content[start : start + 10 if fault else size])
+                if fault == "stall":
+                    self.rfile.read()  # until the client gives up
 
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         md5 = hashlib.md5(b"abc").hexdigest()
@@ -129,7 +149,7 @@ def test_download_happens_once_and_extracts_only_the_needed_files(
     site.content = pack(*others, ("set/a", b"abc"), ("set/b", b"abc"))
     for _ in range(2):
         assert site.original.fetch() == site.original.find(contents=True)
-    assert site.requests == 1
+    assert site.starts == [0]
     left = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*")}
     assert left == {"data", "data/.set.lock", "data/set", "data/set/a", "data/set/b"}
 
@@ -154,11 +174,84 @@ def test_missing_or_damaged_archive_is_refused(
     assert [path.name for path in (tmp_path / "data").iterdir()] == [".set.lock"]
 
 
+ARCHIVE = make_zip(("set/a", b"abc"), ("set/b", b"abc"))
+
+
+@pytest.mark.parametrize(
+    ("faults", "has_ranges", "starts"),
+    [
+        (["cut"] * 4, True, [0, 10, 20, 30, 40]),
+        (["busy", "cut", "busy"], True, [0, 0, 10, 10]),
+        (["cut"] * 2, False, [0, 10, 10]),
+    ],
+)
+def test_download_shows_progress_and_continues_after_a_fault(
+    site: Site, faults: list[str], has_ranges: bool, starts: list[int], capsys: pytest.CaptureFixture[str]
+) -> None:
+    site.content = ARCHIVE
+    site.faults = [*faults]
+    site.has_ranges = has_ranges
+    assert (site.original.fetch() / "b").read_bytes() == b"abc"
+    assert site.starts == starts
+    shown = capsys.readouterr().err
+    assert f"the connection was lost after 10 of {len(ARCHIVE)} bytes; trying again" in shown
+    assert f"{len(ARCHIVE)}/{len(ARCHIVE)} bytes" in shown
+
+
+@pytest.mark.slow
+def test_download_continues_after_a_timeout(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_transfer, "_TIMEOUT_S", 1.0)
+    site.content = ARCHIVE
+    site.faults = ["stall"]
+    assert (site.original.fetch() / "b").read_bytes() == b"abc"
+
+
+def test_download_without_progress_ends_and_the_next_call_continues_it(site: Site) -> None:
+    site.content = ARCHIVE
+    site.faults = ["cut"] * 3
+    site.has_ranges = False
+    with pytest.raises(DataError, match=r"connection was lost.*run this command again"):
+        site.original.fetch()
+    site.has_ranges = True
+    assert (site.original.fetch() / "b").read_bytes() == b"abc"
+    assert site.starts == [0, 10, 10, 10]
+    assert sorted(os.listdir(storage.data_folder())) == [".set.lock", "set"]
+
+
+def test_continued_download_keeps_its_complete_files(site: Site) -> None:
+    dataset = replace(site.original, url=f"{site.original.url}/")
+    site.content = b"abc"
+    site.faults = ["", "busy", "busy", "busy"]
+    with pytest.raises(DataError, match="503"):
+        dataset.fetch()
+    assert (dataset.fetch() / "a").read_bytes() == b"abc"
+    assert site.starts[4:] == [3, 0]
+
+
+def test_download_leaves_the_files_of_the_user_alone(site: Site) -> None:
+    site.content = ARCHIVE
+    edited = storage.data_folder() / "set" / "a"
+    unrelated = storage.data_folder() / ".set.download" / "b"
+    for path in (edited, unrelated):
+        path.parent.mkdir(parents=True)
+        path.write_text("mine")
+    with pytest.raises(DataError, match="a has 4 bytes instead of 3; a download never replaces"):
+        site.original.fetch()
+    assert edited.read_text() == "mine"
+    assert site.starts == []
+
+    edited.write_text("abc")
+    inode = edited.stat().st_ino
+    assert (site.original.fetch() / "b").read_bytes() == b"abc"
+    assert edited.stat().st_ino == inode
+    assert unrelated.read_text() == "mine"
+
+
 def test_offline_mode_sends_no_request(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DECENTRAL_OFFLINE", "1")
     with pytest.raises(DataError, match=r"DECENTRAL_OFFLINE is set.*unset it.*put a, b into"):
         site.original.fetch()
-    assert site.requests == 0
+    assert site.starts == []
 
 
 def build_small() -> dict[str, AnyArray]:
