@@ -758,6 +758,14 @@ class Run:
         return {arm["name"]: arm for arm in self.resolved.get("arms", [])}
 
 
+def _describes_run(manifest: Mapping[str, Any], resolved: Mapping[str, Any]) -> bool:
+    """Return whether decentral wrote either file. A report must not replace another program's files."""
+    match manifest:
+        case {"v": _, "jobs": []} | {"jobs": [{"arm": _, "seed": _}, *_]}:
+            return True
+    return {"arms", "seeds"} <= resolved.keys()
+
+
 def read_run(folder: Path, only: tuple[str, int] | None = None) -> Run:
     """Read a run folder into a ``Run``.
 
@@ -773,8 +781,7 @@ def read_run(folder: Path, only: tuple[str, int] | None = None) -> Run:
     """
     folder = Path(folder)
     manifest, resolved = (read_json(folder / name) for name in ("manifest.json", "resolved.json"))
-    # Other programs use these file names too, and a report must not replace the files in their folders.
-    if not {"v", "jobs"} <= manifest.keys() and not {"arms", "seeds"} <= resolved.keys():
+    if not _describes_run(manifest, resolved):
         raise ConfigError(
             f"{folder} is not a run folder: it contains neither manifest.json nor resolved.json of a run; "
             "list your runs with decentral runs, and add --out DIR if they are in another folder"
