@@ -90,6 +90,8 @@ def disguise(module, missing="", **replacements):
         name: make_property(name, lambda owner, name=name: vars(owner)[name], simulated)
         for name, simulated in (hidden | replacements).items()
     }
+    # Without __getattr__, Python 3.14 optimizes repeated reads of a module's name and skips the property.
+    properties["__getattr__"] = type(module).__getattribute__
     module.__class__ = type("module", (type(module),), properties)
 
 
