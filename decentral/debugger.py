@@ -43,6 +43,9 @@ class Debugger(pdb.Pdb):
         """Open the prompt in ``frame``, as soon as that frame continues."""
         self._stepping = getcurrent()
         self.set_trace(frame)
+        if sys.version_info >= (3, 14):
+            # Otherwise, pdb.set_trace() would reuse this debugger, even after ``detach`` and after the job.
+            pdb.Pdb._last_pdb_instance = None
 
     def trace_dispatch(self, frame: FrameType, event: str, arg: Any) -> Any:
         """Handle an event of Python's tracing, unless the user is stepping through another node."""

@@ -38,6 +38,10 @@ for file in sorted(Path("examples").glob("*/experiment.toml")):
     run = dc.run(file, seeds=[1], set={"run.max_rounds": 2}, executor="inline", report=False)
     print("finished", file.parent.name, run.summary["node_avg"].notna().all())
 """
+VERSION_DEPENDENT_TESTS = (
+    "unit/launch/test_content_digest.py",
+    "e2e/test_debugger.py::test_script_debugs_set_trace_and_explains_missing_input",
+)
 LAZY_MODULE = """
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
@@ -140,7 +144,7 @@ def test_examples_and_lazy_annotations_work_on_python_3_14(user: Environment, tm
     user.create(python="3.14", torch="2.10")
     constraints = tmp_path / "constraints.txt"
     constraints.write_text(re.sub(r"(?m)^torch==.*", "", (ROOT / "constraints.txt").read_text()))
-    user.install("-c", str(constraints), "pytest")
+    user.install("-c", str(constraints), "hypothesis", "pytest", "pytest-timeout")
 
     shutil.copytree(ROOT / "examples", user.folder / "examples")
     finished = re.findall(r"finished (\w+) True", user.run("python", "-c", EXAMPLES_SCRIPT))
@@ -151,8 +155,8 @@ def test_examples_and_lazy_annotations_work_on_python_3_14(user: Environment, tm
     assert "reused" not in user.run("decentral", "run", "lazy.toml")
     assert "reused" in user.run("decentral", "run", "lazy.toml", "--reuse", "--no-report")
 
-    shutil.copy(ROOT / "tests" / "unit" / "launch" / "test_content_digest.py", user.folder)
-    user.run("pytest", f"--basetemp={tmp_path / 'pytest'}", "test_content_digest.py")
+    tests = [f"{ROOT}/tests/{name}" for name in VERSION_DEPENDENT_TESTS]
+    user.run("pytest", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'pytest'}", *tests)
 
 
 def test_installed_copy_works_with_the_lowest_versions(user: Environment) -> None:
