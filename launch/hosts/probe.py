@@ -689,13 +689,12 @@ def use(request: dict[str, Any]) -> dict[str, Any]:
     if request["fill"]:
         import fcntl  # Windows does not have this module
 
-        os.umask(os.umask(0o077) | 0o002)
+        os.umask(os.umask(0o077) | 0o022)  # other users must not be able to change the copies
         os.makedirs(folder, mode=0o700, exist_ok=True)
-        lock = os.open(os.path.join(folder, ".lock"), os.O_CREAT | os.O_RDWR, 0o660)
+        lock = os.open(os.path.join(folder, ".lock"), os.O_CREAT | os.O_RDWR, 0o600)
         with suppress(OSError):
             fcntl.flock(lock, fcntl.LOCK_EX)
             locked = True
-        os.umask(os.umask(0o077) | 0o022)  # other users must not be able to change the copies
     for target in request.get("targets", ()):
         claim_folder(target)
         if locked:  # otherwise, another run may still be writing these files

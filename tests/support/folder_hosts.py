@@ -65,7 +65,7 @@ class Lab:
     ) -> None:
         self.path = path
         self.checkout = checkout
-        path.mkdir(exist_ok=True)
+        path.mkdir(0o755, exist_ok=True)
         program = path / "ssh.py"
         program.write_text(SSH)
         monkeypatch.setenv("DECENTRAL_SSH", f"{sys.executable} -I -S '{program}' '{path}'")
@@ -89,7 +89,7 @@ class Lab:
             monkeypatch.setattr(Software, "look_request", probe_without_shared_files)
 
     def host(self, name: str, **keys: Any) -> Host:
-        (self.path / name).mkdir(exist_ok=True)
+        (self.path / name).mkdir(0o755, exist_ok=True)
         return Host(name=name, **keys)
 
     def deploy(
