@@ -23,12 +23,13 @@ from tests.support.asynchronous_arms import (
 from tests.support.dynamic_conditions import ARMS, MOBILITY, make_dynamic_arm
 from tests.support.harness import Result, arm, run
 from tests.support.resumed_runs import assert_resume_is_identical
+from tests.support.tiers import mark_exhaustive
 
 LIMIT = {"max_rounds": None, "time_limit_s": 4 * ROUND_S}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", mark_exhaustive(range(4), except_for=[0, 3]))
 @pytest.mark.parametrize("variant", ARMS)
 def test_results_do_not_depend_on_scheduling_order_or_resuming(
     variant: str, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

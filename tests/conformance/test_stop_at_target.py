@@ -31,6 +31,7 @@ from tests.support.stopped_jobs import (
     read_ends,
     stop_jobs_at,
 )
+from tests.support.tiers import mark_exhaustive
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +42,7 @@ KINDS = ("dpsgd", "divshare", "adpsgd", "gossip", "epidemic_timeout")
 
 
 def list_variants(*in_ci: str) -> list[Any]:
-    return [pytest.param(name, marks=() if name in in_ci else pytest.mark.exhaustive) for name in ARMS]
+    return mark_exhaustive(ARMS, except_for=in_ci)
 
 
 def make_uneven_arm(variant: str, **tables: Any) -> Arm:

@@ -12,6 +12,7 @@ from tests.differential.case import ALL
 from tests.differential.comparison import assert_matches_plain_loop, assert_same_node
 from tests.differential.plain_loop import train_plainly
 from tests.differential.zoo.catalog import HANDWRITTEN, RANDOM
+from tests.support.tiers import mark_exhaustive
 
 
 @pytest.mark.slow_repeats
@@ -21,7 +22,7 @@ def test_model_matches_the_plain_loop(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", RANDOM)
+@pytest.mark.parametrize("name", mark_exhaustive(RANDOM, except_for=list(RANDOM)[::6]))
 def test_random_model_and_optimizer_match_the_plain_loop(name: str) -> None:
     print(RANDOM[name].model(), RANDOM[name].settings)  # pytest shows it after a failure
     assert_matches_plain_loop(name)

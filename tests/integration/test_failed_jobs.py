@@ -14,6 +14,7 @@ from decentral.launch.plan.study import load_study_file
 from decentral.launch.progress.display import PlainLines, Progress
 from decentral.launch.run_folder.manifest import Outcome
 from decentral.launch.session import ExecutorName, RunOptions, run_experiment
+from tests.support.tiers import mark_exhaustive
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +55,7 @@ def run_failing_experiment(
     return raised.value, states, (run / "report.html").read_text()
 
 
-@pytest.mark.parametrize("executor", ["inline", "processes"])
+@pytest.mark.parametrize("executor", mark_exhaustive(["inline", "processes"], except_for=["inline"]))
 def test_other_jobs_finish_when_one_arm_fails(tmp_path: Path, executor: ExecutorName) -> None:
     error, states, report = run_failing_experiment(tmp_path, executor)
     assert error.exit_code == 4

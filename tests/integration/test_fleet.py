@@ -91,6 +91,7 @@ def test_hosts_without_a_shared_file_system_match_inline_results(away: Path, tmp
         (signal.SIGSTOP, "agent on host h2 is lost: it has not responded for 6 s"),
     ],
 )
+@pytest.mark.alone
 def test_lost_agent_is_named_and_fails_all_its_jobs(
     number: signal.Signals, cause: str, tmp_path: Path
 ) -> None:

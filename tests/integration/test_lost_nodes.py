@@ -104,7 +104,11 @@ def test_killed_nodes_on_the_real_network(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("clock", "tables"),
-    [({}, {}), (WALL_CLOCK, {}), (WALL_CLOCK, {"network": {"name": "real"}})],
+    [
+        ({}, {}),
+        pytest.param(WALL_CLOCK, {}, marks=pytest.mark.exhaustive),
+        (WALL_CLOCK, {"network": {"name": "real"}}),
+    ],
     ids=["emulated", "real time", "real network"],
 )
 def test_job_continues_without_the_nodes_of_a_lost_host(

@@ -108,7 +108,7 @@ def prepare_resume(arm: Arm, folder: JobFolder) -> Job:
     return Job(compose_job(arm, 1), folder, checkpoint)
 
 
-@pytest.mark.parametrize("name", mark_exhaustive(ARMS, except_for=["mosaic", "adpsgd, 2 exchanges"]))
+@pytest.mark.parametrize("name", mark_exhaustive(ARMS, except_for=["mosaic"]))
 def test_resume_after_a_killed_worker_is_bit_identical(
     name: str, executor: ClusterExecutor, tmp_path: Path, brake: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,7 +141,7 @@ class AgentKiller(SilentDisplay):
             os.kill(self._pid, signal.SIGKILL)
 
 
-@pytest.mark.parametrize("folder", ["shared", "apart"])
+@pytest.mark.parametrize("folder", mark_exhaustive(["shared", "apart"], except_for=["apart"]))
 @pytest.mark.parametrize(
     "name", mark_exhaustive(["mosaic", "adpsgd, 2 exchanges"], except_for=["adpsgd, 2 exchanges"])
 )

@@ -15,6 +15,7 @@ from tests.support.dynamic_conditions import ARMS as VARIANTS
 from tests.support.dynamic_conditions import MOBILITY, make_dynamic_arm
 from tests.support.harness import arm, make_algorithm_arm, run
 from tests.support.resumed_runs import read_reproducible_output
+from tests.support.tiers import mark_exhaustive
 
 pytestmark = pytest.mark.slow
 
@@ -53,6 +54,30 @@ ARMS |= {
         for attack in ("wrong_labels", "backdoor")
     },
 }
+IN_CI = (
+    "centralized",
+    "fedavg",
+    "morph",
+    "mosaic",
+    "topk",
+    "divshare",
+    "adpsgd",
+    "pingpong",
+    "swift",
+    "epidemic_timeout",
+    "gossip",
+    "dpsgd, merged",
+    "divshare, on the move",
+    "recipients drawn by nodes",
+    "virtual nodes",
+    "perturbed models",
+    "many parameters",
+    "slow start",
+    "a robust rule",
+    "swarm, adversaries that adapt",
+    "backdoor",
+)
+"""One arm for each way of communicating, and one for each feature."""
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +89,7 @@ def executor(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterExecut
     cluster_executor.close()
 
 
-@pytest.mark.parametrize("name", ARMS)
+@pytest.mark.parametrize("name", mark_exhaustive(ARMS, except_for=IN_CI))
 def test_processes_and_inline_are_bit_identical(name: str, executor: ClusterExecutor, tmp_path: Path) -> None:
     run(ARMS[name], tmp_path / "processes", executor=executor)
     run(ARMS[name], tmp_path / "inline")

@@ -30,6 +30,7 @@ def two() -> Iterator[ClusterExecutor]:
     executor.close()
 
 
+@pytest.mark.alone
 def test_synchronous_results_are_bit_identical_to_emulated_time(two: ClusterExecutor, tmp_path: Path) -> None:
     """All messages pass through slow links, but synchronous results do not depend on timing."""
     tables = {"network": SLOW, "compute": {"time_per_round": 1e-5}}

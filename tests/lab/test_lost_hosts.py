@@ -60,6 +60,7 @@ def test_run_continues_without_the_nodes_of_a_lost_host(
         assert "Traceback" not in run.output
 
 
+@pytest.mark.exhaustive
 def test_run_resumes_from_a_checkpoint_on_other_hosts(lab3: Lab, tmp_path: Path) -> None:
     """After a power cut in the second arm, two hosts resume and match an undisturbed run."""
     expected = inline_results(tmp_path / "here", long_experiment(ROUNDS))
