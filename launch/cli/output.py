@@ -62,7 +62,7 @@ def _wrap_ignoring_errors(stream: TextIO) -> TextIO:
         return stream
     stream.flush()
     buffer = io.BufferedWriter(raw)
-    return io.TextIOWrapper(buffer, stream.encoding, stream.errors, line_buffering=raw.isatty())
+    return io.TextIOWrapper(buffer, stream.encoding, stream.errors, line_buffering=True)
 
 
 @contextmanager
