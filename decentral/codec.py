@@ -49,6 +49,10 @@ class Codec(Generic[MessageT]):
         }
         self._validators: dict[str, Callable[[Any], Any]] = {}
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave the validators out of a pickle. They are built again on first use."""
+        return {**vars(self), "_validators": {}}
+
     def prepare(self) -> None:
         """Build the validators of all message types now, instead of on first use.
 

@@ -6,6 +6,7 @@ The class of an exception determines the exit code of the ``decentral`` command.
 from __future__ import annotations
 
 import difflib
+import errno
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -244,3 +245,33 @@ def format_key_path(*keys: object) -> str:
             bare = text != "" and all(c.isascii() and (c.isalnum() or c in "_-.") for c in text)
             path += ("." if path else "") + (text if bare else json.dumps(text, ensure_ascii=False))
     return path
+
+
+_OUT_OF_MEMORY_PHRASES = (
+    "can't allocate memory",
+    "not enough memory",
+    "cannot allocate memory",
+    "out of memory",
+    "bad_alloc",
+)
+"""Phrases by which torch's allocators report a failed allocation in a plain ``RuntimeError``."""
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether an exception means that a memory allocation failed."""
+    if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == errno.ENOMEM):
+        return True
+    if getattr(error, "winerror", None) == 1455:  # Windows: the paging file is too small
+        return True
+    text = str(error).lower() if isinstance(error, RuntimeError) else ""
+    return any(phrase in text for phrase in _OUT_OF_MEMORY_PHRASES)
+
+
+def raise_if_out_of_memory(error: BaseException) -> None:
+    """Raise ``MemoryError`` if ``error`` means that a memory allocation failed.
+
+    Call this function before a failed trial selects another way to compute. Otherwise the results would
+    depend on the free memory.
+    """
+    if is_out_of_memory(error):
+        raise MemoryError(str(error)) from error

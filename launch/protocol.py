@@ -30,6 +30,8 @@ from decentral.transport.encryption import Endpoint
 
 ArraySpec: TypeAlias = tuple[str, str, tuple[int, ...]]
 """The name, NumPy dtype string and shape of an array."""
+TrainingSetup: TypeAlias = Mapping[str, str | int | None]
+"""A job's ``engine``, the models that train ``together``, and the ``evaluation_batch``."""
 
 
 class ErrorReport(NamedTuple):
@@ -153,6 +155,7 @@ class InitHost(NamedTuple):
         ports: the range of ports that the host may listen on, or None for any port.
         towards: the addresses of the other hosts, which are used to detect this host's IP address.
         inline: whether each job runs in a single process, so that no separate training processes are needed.
+        visible_gpus: the value for ``CUDA_VISIBLE_DEVICES``, or None to keep the host's own value.
     """
 
     name: str
@@ -163,6 +166,7 @@ class InitHost(NamedTuple):
     ports: tuple[int, int] | None
     towards: Sequence[str]
     inline: bool = False
+    visible_gpus: str | None = None
 
 
 class LoadData(NamedTuple):
@@ -228,12 +232,14 @@ class JobLoaded(NamedTuple):
         devices: the devices on which the host trains the nodes.
         separate_folder: whether the host cannot see the launcher's job folder and writes to a folder of its
             own.
+        setup: the engine and the sizes, if they depend on the host's devices.
     """
 
     nominal_ns: int
     fingerprint: tuple[float, str, str]
     devices: Sequence[str]
     separate_folder: bool = False
+    setup: TrainingSetup | None = None
 
 
 class DataLoaded(NamedTuple):
@@ -388,6 +394,7 @@ class AddJob(NamedTuple):
         state: the name, dtype and shape of each array, such as optimizer state, that a node keeps between
             training calls.
         file: the descriptor of the shared memory through which the job's models are exchanged.
+        fingerprint: the result of the pool's trial training, which a spawned training process must reproduce.
     """
 
     job: LoadData
@@ -395,6 +402,7 @@ class AddJob(NamedTuple):
     scores: SkipValidation[Scores | None]
     state: Sequence[ArraySpec]
     file: int
+    fingerprint: tuple[float, str, str] | None = None
 
 
 ToTrainer: TypeAlias = Request | TrainBatch | AddJob | RemoveJob

@@ -150,6 +150,8 @@ def _hash_settings(job: Job, digests: dict[object, str]) -> str:
     arm = job.arm
     files = {path: hashlib.sha256(content).hexdigest() for path, content in read_input_files(arm).items()}
     table = replace_arm_paths(arm, files).model_dump(mode="json", exclude=_IGNORED_SETTINGS)
+    if arm.train.device != "cpu":  # On a GPU, the number of batched models affects the rounding.
+        table["train"]["together"] = arm.train.together
     training = job.spec.training
     task = arm.data.name, repr(training.task)  # tasks of two modules can have the same repr
     if task not in digests:

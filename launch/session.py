@@ -45,7 +45,6 @@ from decentral.launch.hosts.requirements import check_facts, check_local_resourc
 from decentral.launch.hosts.script_code import record_script_line
 from decentral.launch.hosts.spread import Spread, describe_spread, find_eligible_hosts
 from decentral.launch.hosts.user_modules import (
-    UserModules,
     find_changed_modules,
     find_user_modules,
     make_recorded_importable,
@@ -62,6 +61,7 @@ from decentral.launch.plan.engine_choice import (
 from decentral.launch.plan.executor_choice import adapt_executor, choose_executor
 from decentral.launch.plan.plan import check_hosts
 from decentral.launch.plan.study import Study, build_study
+from decentral.launch.process.lifecycle import gc_disabled
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import LiveFile, Progress, View, format_duration
 from decentral.launch.progress.stop_requests import StopRequests
@@ -259,27 +259,35 @@ def _start_agents_early(
     if options.hosts is None:
         yield None
         return
-    with closing(
-        _create_remote_executor(
-            options.hosts, find_user_modules(spec.arm for spec in specs), options, display
-        )
-    ) as cluster:
+    with closing(_create_remote_executor(options.hosts, specs, options, display)) as cluster:
         cluster.start_early()
         yield cluster
 
 
 def _create_remote_executor(
-    hosts: Hosts, user_modules: UserModules, options: RunOptions, display: Progress
+    hosts: Hosts, specs: Sequence[JobSpec], options: RunOptions, display: Progress
 ) -> ClusterExecutor:
     """Create an executor that deploys the code to ``hosts`` and runs the jobs there."""
     from decentral.launch.executors.cluster import ClusterExecutor
     from decentral.launch.hosts.deploy import RemoteStarter
     from decentral.launch.hosts.software import Software
 
+    user_modules = find_user_modules(spec.arm for spec in specs)
     starter = RemoteStarter(
         hosts.kind, Software(user_modules, data_source=data_folder() if options.send_data else None)
     )
-    return ClusterExecutor(hosts, starter, display.note, user_modules, inline=options.executor == "inline")
+    return ClusterExecutor(
+        hosts,
+        starter,
+        display.note,
+        user_modules,
+        inline=options.executor == "inline",
+        use_gpus=_may_use_gpus(specs),
+    )
+
+
+def _may_use_gpus(specs: Sequence[JobSpec]) -> bool:
+    return any(spec.arm.train.device != "cpu" for spec in specs)
 
 
 def _run_after_tuning(tuning_folder: Path, study: Study, options: RunOptions, display: Progress) -> Path:
@@ -478,13 +486,14 @@ def _open_session(
             cluster = ClusterExecutor(
                 starter=ForkingStarter(user_modules.folders) if can_fork() else None,
                 user_modules=user_modules,
+                use_gpus=_may_use_gpus(specs),
             )
         elif (
             cluster is None or cluster.user_modules != user_modules
         ):  # checking the user's modules may have imported more of them
             if cluster is not None:
                 cluster.close()
-            cluster = _create_remote_executor(options.hosts, user_modules, options, display)
+            cluster = _create_remote_executor(options.hosts, specs, options, display)
         with closing(cluster):
             cluster.start(interruption)  # the agents import torch while the run folder is set up
             host_facts: HostFacts = {"localhost": collect_local_facts(options.out)}
@@ -506,14 +515,22 @@ def _open_session(
 def _create_inline_executor(specs: Sequence[JobSpec]) -> Executor:
     """Create the executor that runs each of the jobs ``specs`` in one process on this machine."""
     # Import lazily: only these executors need torch in the launcher's process.
-    if not CAN_FORK_AFTER_TORCH:
-        from decentral.launch.executors.spawned import SpawningExecutor
-
-        return SpawningExecutor(specs)
+    with gc_disabled():
+        import torch
     from decentral.launch.executors.inline import InlineExecutor
+    from decentral.launch.process.torch_children import can_fork_torch
 
-    # Fork only without other threads (notebooks have some): their locks would stay held in the child.
-    return InlineExecutor(parallel=threading.active_count() == 1)
+    if CAN_FORK_AFTER_TORCH:
+        # Fork only without other threads (notebooks have some): their locks would stay held in the child.
+        has_threads = threading.active_count() > 1
+        uses_several_gpus = _may_use_gpus(specs) and torch.cuda.device_count() > 1
+        if has_threads and not uses_several_gpus:
+            return InlineExecutor()
+        if not has_threads and can_fork_torch():
+            return InlineExecutor(parallel=True)
+    from decentral.launch.executors.spawned import SpawningExecutor
+
+    return SpawningExecutor(specs)
 
 
 def create_jobs(

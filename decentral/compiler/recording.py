@@ -67,8 +67,9 @@ class _Recorder(DispatchMode):  # type: ignore[no-untyped-call]
         self, operation: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        node = self.graph.call_function(operation, *tree_map(self.node, (tuple(args), kwargs)))
+        operands = tree_map(self.node, (tuple(args), kwargs))
         results = operation(*args, **kwargs)
+        node = self.graph.call_function(operation, *operands)  # A failed operation must not be replayed.
         if isinstance(results, torch.Tensor):
             self._register(results, node)
             node.meta.update(shape=tuple(results.shape), dtype=results.dtype)

@@ -866,7 +866,14 @@ class Node:
         self.whole[:] = state["x"]
         self._model.restore(state["model"])
         self._model.clear_cache()
-        self._learner.restore(state["learner"])
+        try:
+            self._learner.restore(state["learner"])
+        except (KeyError, TypeError, ValueError) as error:
+            error.add_note(
+                'The optimizer state of the checkpoint does not fit. With train.device = "auto", resume the '
+                "job on the kind of device that it started on."
+            )
+            raise
         self._steps.restore(state)
         self.inqueue.restore(state["inqueue"])
         self.traffic.restore(state["traffic"])

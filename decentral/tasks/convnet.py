@@ -120,4 +120,5 @@ class ConvNetTask(PartlyExchanged):
             ),
             prepare=prepare,
             batch=_EVALUATION_BATCH,
+            gpu_batch=128,
         )

@@ -159,6 +159,7 @@ class _Cifar(PartlyExchanged):
             findings=Findings(),
             prepare=normalize,
             batch=32,
+            gpu_batch=256,
         )
 
     def _find(self, *, contents: bool = False) -> Path:

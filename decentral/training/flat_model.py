@@ -13,7 +13,7 @@ algorithm that needs torch's order of values can get it from ``state_dict_order`
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache
 from math import prod
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -121,7 +121,10 @@ class FlatModel:
         import torch
 
         self.factory, self.shapes, self.device = module_factory, shapes, device
-        self.module = build_module(module_factory).to(device)
+        self.module = build_module(module_factory)
+        if device != "cpu" and user_code is not None:
+            _move_shared_tensors(self.module, device)
+        self.module.to(device)
         self.module.train()  # pretrained models come in evaluation mode
         tensors, layers = get_checked_tensors(self.module, shapes), dict(self.module.named_modules())
         self._x = torch.from_numpy(aligned_zeros(size_of(shapes))).to(device)
@@ -235,6 +238,20 @@ class FlatModel:
             return False
         return self._was_edited or bool(self.snapshot.changed(self._logs | self._caches))
 
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return the module's outputs for a prepared batch."""
+        with self.device_scope():
+            outputs: torch.Tensor = self.module(inputs)
+        return outputs
+
+    def device_scope(self) -> AbstractContextManager[object]:
+        """Return a context in which a user's module on a GPU may also use tensors that are on the CPU."""
+        if self.device == "cpu" or self.snapshot is None:
+            return nullcontext()
+        from decentral.training.mixed_devices import CopyOperands
+
+        return CopyOperands(self._x.device)
+
     def rng_scope(self, seed: int = 0) -> RngScope:
         """Return a context that seeds the global random number generators, and restores them on exit.
 
@@ -257,6 +274,28 @@ class FlatModel:
                 slot.tensor.detach_()
             if not _shares_memory(slot.tensor, slot.memory):
                 slot.tensor.data = slot.memory
+
+
+def _move_shared_tensors(module: torch.nn.Module, device: str) -> None:
+    """Move the parameters and buffers of ``module`` to ``device``, together with all their views.
+
+    ``module.to`` would give each tensor its own memory. Tied weights would then silently come apart, and a
+    second reference to a buffer would keep the old values.
+    """
+    import torch
+
+    from decentral.training.inspection.python_state import memory_groups
+
+    own = [*module.buffers(), *(each for each in module.parameters() if each.requires_grad)]
+    own_ids = set(map(id, own))
+    for group in memory_groups(module):
+        if own_ids.isdisjoint(map(id, group)):
+            continue
+        content = group[0].new_empty(0, dtype=torch.uint8).set_(group[0].untyped_storage())
+        storage = content.to(device).untyped_storage()
+        for tensor in group:
+            moved = tensor.new_empty(0, device=device)
+            tensor.data = moved.set_(storage, tensor.storage_offset(), tensor.shape, tensor.stride())
 
 
 def describe_change(variable: Variable) -> str:
@@ -284,7 +323,7 @@ def build_module(module_factory: ModuleBuilder, seed: int = 0) -> torch.nn.Modul
     from decentral.training.initialization import reference_rounding
 
     with RngScope(seed), reference_rounding():
-        return module_factory()
+        return module_factory().cpu()
 
 
 def draw_initial_model(module_factory: ModuleBuilder, shapes: Shapes, seed: int) -> FloatArray:

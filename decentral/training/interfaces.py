@@ -92,6 +92,8 @@ class Sgd:
         drop_last: whether to skip the last batch of an epoch if it is smaller than ``batch``.
         job_batch_sizes: the sizes of all batches in the job, so that all its nodes get the same engine. If
             empty, a learner considers only its own batches.
+        gpu_slots: the most models that a GPU may train in one batched step, or 0 if the job trains on a CPU.
+        node: the node that trains. On a GPU, it determines the position of the model in a batched step.
     """
 
     lr: float
@@ -105,6 +107,8 @@ class Sgd:
     clip_norm: float | None = None
     drop_last: bool = False
     job_batch_sizes: frozenset[int] = field(default=frozenset(), repr=False, compare=False)
+    gpu_slots: int = field(default=0, repr=False, compare=False)
+    node: int = field(default=0, repr=False, compare=False)
 
     @property
     def plain(self) -> bool:

@@ -117,6 +117,9 @@ def create_optimizer(
         problem = f"this creates a {type(optimizer).__name__}, which is not an optimizer"
         advice = "derive your class from torch.optim.Optimizer"
         raise ConfigError(format_problem("train.optimizer.name", requested.name, problem, advice))
+    # In every step, Adam and its relatives ask whether a CUDA graph is being captured. That starts CUDA and
+    # takes GPU memory, even if all parameters are on the CPU. decentral never captures a graph.
+    vars(optimizer)["_accelerator_graph_capture_health_check"] = lambda: None
     return optimizer
 
 

@@ -13,7 +13,7 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import replace
-from functools import cache
+from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -147,7 +147,15 @@ class Optimizer:
                     value = torch.empty_like(parameter.detach()).copy_(value)
                 elif array.ndim:
                     value = value.to(parameter.device, parameter.dtype)
+                if parameter.is_cuda and not array.ndim:
+                    value = value.to(self._state_devices.get(name, parameter.device))
                 self._torch_optimizer.state[parameter][name] = value
+
+    @cached_property
+    def _state_devices(self) -> dict[str, torch.device]:
+        """The device of each kind of state. For example, only a fused Adam counts its steps on the GPU."""
+        state = _state_after_zero_step(self._parameters[0].new_zeros(1, 1), self._sgd)
+        return {name: value.device for name, value in state.items() if hasattr(value, "device")}
 
 
 def _state_after_zero_step(parameter: torch.Tensor, sgd: Sgd) -> Mapping[str, Any]:

@@ -92,13 +92,13 @@ def _torch_generators() -> tuple[torch.Generator, ...]:
 def _get_states() -> tuple[Any, ...]:
     # numpy's bit generator is swapped as a whole, because get_state() and set_state() take 0.1 ms each. numpy
     # draws normal numbers in pairs, and swapping discards a cached second number.
-    torch_states = [generator.get_state() for generator in _torch_generators()]
+    torch_states = {generator: generator.get_state() for generator in _torch_generators()}
     return torch_states, random.getstate(), mtrand.get_bit_generator()
 
 
 def rng_fingerprint() -> str:
     """Return a string that changes whenever a global generator of torch, numpy or Python is used."""
-    torch_states = [state.numpy().tobytes() for state in _get_states()[0]]
+    torch_states = [state.numpy().tobytes() for state in _get_states()[0].values()]
     return f"{hash(tuple(torch_states))} {rng_fingerprint_without_torch()}"
 
 
@@ -109,7 +109,7 @@ def rng_fingerprint_without_torch() -> str:
 
 def _set_states(states: tuple[Any, ...]) -> None:
     torch_states, python_state, numpy_bit_generator = states
-    for generator, state in zip(_torch_generators(), torch_states, strict=True):
+    for generator, state in torch_states.items():  # CUDA may have added generators in the meantime.
         generator.set_state(state)
     random.setstate(python_state)
     mtrand.set_bit_generator(numpy_bit_generator)

@@ -45,10 +45,12 @@ class TaskOperations(ABC):
             and optimizers other than plain SGD.
         recomputes_statistics: whether running statistics, as in BatchNorm, must be recomputed before every
             evaluation.
+        evaluation_batch: the setting ``evaluate.batch``. None leaves the choice to the task.
     """
 
     is_torch_model: bool = False
     recomputes_statistics: bool = False
+    evaluation_batch: int | None = None
 
     @property
     def has_classes(self) -> bool:
@@ -116,6 +118,10 @@ class TaskOperations(ABC):
         A task may have a cache only while its metrics depend on nothing but the model and the samples. Call
         this method again before each evaluation.
         """
+        return None
+
+    def choose_evaluation_batch(self, device: str) -> int | None:
+        """Return how many samples torch evaluates at once on ``device``, or None without a torch model."""
         return None
 
     def move(self, device: str) -> None:

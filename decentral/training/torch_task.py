@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import cached_property
 from math import ceil, nan, prod
@@ -25,6 +25,7 @@ from decentral.training.batch_statistics import (
     recomputing_statistics,
 )
 from decentral.training.batches import DataSplit, Prepare
+from decentral.training.engines.batched import BatchedEngine
 from decentral.training.engines.eager import EagerEngine
 from decentral.training.engines.engine import EngineLearner, TrainingEngine
 from decentral.training.evaluation_cache import EvaluationCache
@@ -37,6 +38,7 @@ from decentral.training.flat_model import (
     module_mode,
     tensor_views,
 )
+from decentral.training.gpu import explain_gpu_memory, start_gpu
 from decentral.training.inspection.findings import Findings
 from decentral.training.interfaces import (
     Engine,
@@ -71,8 +73,6 @@ if TYPE_CHECKING:
 
 _LAYOUT_SETTINGS = "exchange", "buffers"
 """The task settings that determine the order of the tensors in a flat model."""
-_MIN_GPU_BATCH = 1024
-"""The minimum batch size of an evaluation on a GPU. Smaller batches leave the GPU idle."""
 _SAMPLES_PER_CALL = 1024
 """The number of samples that one call of compiled code evaluates."""
 _MAX_STATISTICS_SAMPLES = 1024
@@ -103,6 +103,7 @@ class LoadedTorchTask(TaskOperations):
         augment: data augmentation, which is applied after ``prepare`` and only in training.
         findings: the result of inspecting the model, such as which buffers training changes. If None, the
             model is inspected when this result is needed.
+        gpu_batch: replaces ``batch`` on a GPU, if that size would leave a GPU idle.
 
     Attributes:
         compiled: whether to compile training steps and evaluations where possible.
@@ -130,6 +131,7 @@ class LoadedTorchTask(TaskOperations):
         recomputes: bool = False,
         augment: Prepare | None = None,
         findings: Findings | None = None,
+        gpu_batch: int | None = None,
     ) -> None:
         # A user's subclass of a built-in task may have replaced the model, so the findings may not apply.
         subclassed = task is not None and not type(task).__module__.startswith("decentral.")
@@ -140,6 +142,9 @@ class LoadedTorchTask(TaskOperations):
         self._loss, self._metrics = loss, metrics
         self._factory, self._shapes, self._prepare = module_factory, (*shapes, *personal), prepare
         self._device = "cpu"
+        self._gpu_batch = None if subclassed else gpu_batch
+        self._gpu_engines: dict[BatchedEngine, BatchedEngine] = {}
+        """For each batched engine that has passed its trial on the CPU, the same engine on the GPU."""
         self._recomputed_layers: set[str] = set()
         """The names of the layers whose running statistics are recomputed."""
         self._untrained_outputs: dict[Split, torch.Tensor] = {}
@@ -147,16 +152,25 @@ class LoadedTorchTask(TaskOperations):
 
     def move(self, device: str) -> None:
         """Train and evaluate on ``device`` from now on, using torch's deterministic kernels."""
-        import torch
+        from decentral.training.mixed_devices import allow_any_device
 
         if device == self._device:
             return
-        torch.use_deterministic_algorithms(mode=True, warn_only=True)
-        torch.backends.cudnn.allow_tf32 = False  # TF32 would round to a 10-bit mantissa.
-        torch.zeros(1, device=device)  # Creates the device's RNG, which must exist before it is seeded.
+        if device != "cpu":
+            start_gpu(device)
+        if not self._findings.is_builtin:
+            self._loss = allow_any_device(self._loss)
+            self._prepare = allow_any_device(self._prepare)
+            self._augment = allow_any_device(self._augment)
         self._device = device
-        for name in ("_flat_model", "_fast_engines", "_compiled_module", "_rng_scope", "_evaluation_cache"):
+        self._gpu_engines = {}
+        for name in ("_flat_model", "_compiled_module", "_rng_scope", "_evaluation_cache"):
             self.__dict__.pop(name, None)
+
+    def choose_evaluation_batch(self, device: str) -> int:
+        """Return how many samples torch evaluates at once on ``device``."""
+        default = self._batch if device == "cpu" else self._gpu_batch or self._batch
+        return self.evaluation_batch or default
 
     @property
     def examples(self) -> Examples:
@@ -304,7 +318,7 @@ class LoadedTorchTask(TaskOperations):
         The choice depends on the training settings ``sgd`` and on the batch sizes in ``sizes``. If the model
         is built in and can be compiled, the answer is found without importing torch.
         """
-        if self._findings.is_builtin and self._may_compile and self._why_not_compiled(sgd) is None:
+        if self._findings.is_builtin and self._may_compile_steps(sgd) and self._why_not_compiled(sgd) is None:
             return Engine("compiled")
         engine, reason = self._select_engine(sgd, sizes)
         return Engine(engine.name, reason)
@@ -322,19 +336,34 @@ class LoadedTorchTask(TaskOperations):
         Returns:
             The engine, and the reason why the compiled engine was not chosen. The reason may be None.
         """
-        reason = self._why_not_compiled(sgd) if self._may_compile else self._findings.needs_eager
-        if self._may_compile and reason is None:
+        may_compile = self._may_compile_steps(sgd)
+        reason = self._why_not_compiled(sgd) if may_compile else self._findings.needs_eager
+        if may_compile and reason is None:
             compiled = self._fast_engines.get_compiled(sgd, sizes)
             if not isinstance(compiled, str):
                 return compiled, None
             reason = compiled
             if self._findings.is_builtin:  # ``engine`` reported "compiled" without running a trial.
                 warnings.warn(f"{self._name} is not compiled on this machine: {reason}", stacklevel=1)
-        if sgd.plain and self._findings.needs_eager is None:
+        may_batch = sgd.gpu_slots > 1 if sgd.gpu_slots else self._device == "cpu"
+        if may_batch and sgd.plain and self._findings.needs_eager is None:
             batched = self._fast_engines.get_batched(sgd, sizes)
             if batched is not None:
-                return batched, reason
+                return self._move_engine(batched), reason
         return self._create_eager_engine(), reason
+
+    def _move_engine(self, tried: BatchedEngine) -> BatchedEngine:
+        """Return the counterpart of the CPU's engine ``tried`` on this task's device."""
+        if self._device == "cpu":
+            return tried
+        if tried not in self._gpu_engines:
+            engine = BatchedEngine(self._flat_model, self._loss, self._prepare_to_train)
+            engine.max_models = tried.max_models
+            self._gpu_engines[tried] = engine
+        return self._gpu_engines[tried]
+
+    def _may_compile_steps(self, sgd: Sgd) -> bool:
+        return self._may_compile and not sgd.gpu_slots
 
     def _create_eager_engine(self) -> EagerEngine:
         arguments = (lambda: self._flat_model), self._loss, self._prepare_to_train
@@ -366,7 +395,8 @@ class LoadedTorchTask(TaskOperations):
         from decentral.training.engines.selection import FastEngines
         from decentral.training.engines.verification import Reference
 
-        reference = Reference(self._flat_model, self._splits["train"], self._loss, self._prepare_to_train)
+        model = self._flat_model if self._device == "cpu" else self._build_flat_model("cpu")
+        reference = Reference(model, self._splits["train"], self._loss, self._prepare_to_train)
         return FastEngines(reference, self._findings)
 
     @cached_property
@@ -411,7 +441,11 @@ class LoadedTorchTask(TaskOperations):
 
         A node copies its parameter vector into the module before using it, and copies the result back.
         """
-        model = FlatModel(self._factory, self._shapes, self._device, self._findings.user_code)
+        with explain_gpu_memory("for the model", "use a smaller model"):
+            return self._build_flat_model(self._device)
+
+    def _build_flat_model(self, device: str) -> FlatModel:
+        model = FlatModel(self._factory, self._shapes, device, self._findings.user_code)
         self._check_statistics(model.module)
         return model
 
@@ -425,8 +459,12 @@ class LoadedTorchTask(TaskOperations):
         import torch
 
         self._rng_scope.restart(0)
-        with torch.no_grad(), self._rng_scope:
+        with torch.no_grad(), self._rng_scope, self._explain_evaluation_memory():
             yield
+
+    def _explain_evaluation_memory(self) -> AbstractContextManager[None]:
+        batch = self.choose_evaluation_batch(self._device)
+        return explain_gpu_memory(f"while it evaluated {batch} samples at once", "lower evaluate.batch")
 
     def _load_model(self, x: FloatArray) -> None:
         self._flat_model.load(
@@ -465,15 +503,15 @@ class LoadedTorchTask(TaskOperations):
         indices = np.arange(self.rows("train")) if shard is None else shard
         if len(indices) > _MAX_STATISTICS_SAMPLES:  # Pick evenly spaced samples, because they may be sorted.
             indices = indices[np.linspace(0, len(indices) - 1, _MAX_STATISTICS_SAMPLES).astype(np.int64)]
-        batches = np.array_split(indices, max(1, len(indices) // self._batch))
+        batches = np.array_split(indices, max(1, len(indices) // (self.evaluation_batch or self._batch)))
         self._load_model(x)
         module = self._flat_model.module
         layers = [
             layer for name, layer in find_tracking_layers(module).items() if name in self._recomputed_layers
         ]
-        with self._flat_model.rng_scope(), recomputing_statistics(layers):
+        with self._flat_model.rng_scope(), recomputing_statistics(layers), self._explain_evaluation_memory():
             for batch in batches:
-                module(self._prepare_training_inputs(batch))
+                self._flat_model.forward(self._prepare_training_inputs(batch))
 
     def rows(self, split: Split) -> int:
         """Return the number of samples in ``split``."""
@@ -522,9 +560,9 @@ class LoadedTorchTask(TaskOperations):
             )
             self._load_model(self.initial(0))
             with torch.no_grad(), module_mode(module, training=False), self._flat_model.rng_scope():
-                self._untrained_outputs[split] = module(
+                self._untrained_outputs[split] = self._flat_model.forward(
                     self._prepare(torch.from_numpy(samples.inputs[trial_positions]).to(self._device))
-                )
+                ).cpu()
         return find_undefined_metrics(
             self._metrics, self._untrained_outputs[split], samples.labels[positions]
         )
@@ -644,15 +682,16 @@ class LoadedTorchTask(TaskOperations):
     def _predict_eager(
         self, samples: DataSplit, positions: IntArray
     ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Run the currently loaded model in plain PyTorch, and yield (outputs, targets) for each batch."""
+        """Run the currently loaded model in plain PyTorch, and yield (outputs, targets) for each batch.
+
+        Both are on the CPU, where libraries such as scikit-learn can read them.
+        """
         import torch
 
-        module, device = self._flat_model.module, self._device
-        use_gpu_batch = device != "cpu" and self._findings.per_sample
-        batch = max(self._batch, _MIN_GPU_BATCH) if use_gpu_batch else self._batch
-        with module_mode(module, training=False):
+        batch = self.choose_evaluation_batch(self._device)
+        with module_mode(self._flat_model.module, training=False):
             for start in range(0, len(positions), batch):
                 chosen = positions[start : start + batch]
-                inputs = self._prepare(torch.from_numpy(samples.inputs[chosen]).to(device))
-                yield module(inputs), torch.from_numpy(samples.labels[chosen]).to(device)
+                inputs = self._prepare(torch.from_numpy(samples.inputs[chosen]).to(self._device))
+                yield self._flat_model.forward(inputs).cpu(), torch.from_numpy(samples.labels[chosen])
         self._flat_model.check_state()

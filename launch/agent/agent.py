@@ -21,6 +21,7 @@ import sys
 import tempfile
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from selectors import EVENT_READ, EVENT_WRITE
@@ -52,16 +53,19 @@ from decentral.launch.process.event_loop import EventLoop
 from decentral.launch.process.exit_diagnosis import ExitDiagnosis
 from decentral.launch.process.failure import error_report, format_with_traceback
 from decentral.launch.process.forking import Child, fork
-from decentral.launch.process.lifecycle import gc_disabled, outlive_parent
+from decentral.launch.process.lifecycle import create_memory_file, gc_disabled, outlive_parent
 from decentral.launch.protocol import ErrorReport, FileChunk, JobLoaded
 from decentral.launch.run_folder.folder import FolderLock, JobFolder, PrivateFolder, address_table_path
 from decentral.launch.run_folder.input_files import copy_input_files
 from decentral.launch.trainers.client import RemoteLearning, pool_address
+from decentral.launch.trainers.devices import choose_device
 from decentral.launch.trainers.fingerprint import compute_fingerprint
-from decentral.launch.trainers.local import LocalLearning, load_learning
+from decentral.launch.trainers.local import LocalLearning, load_learning, load_task
 from decentral.launch.trainers.pool import TrainerPoolHandle
+from decentral.launch.worker.spawned_worker import JobRecipe
 from decentral.launch.worker.worker import WorkerProcess
 from decentral.launch.worker.workload import build_workload
+from decentral.training.gpu import list_gpus
 from decentral.training.interfaces import LoadedTask
 from decentral.transport.channels import PREAMBLE, Channel
 from decentral.transport.encryption import ListenAddress
@@ -137,7 +141,13 @@ class HostedJob:
         self._collector: FileCollector | None = None
         self._loaded: tuple[WorldSpec, LocalLearning | RemoteLearning] | None = None
         trainers = (lambda: ()) if host.trainers is None else host.trainers.pids
-        self._workers = WorkerGroup(host.events, self.send, max(command.workers) + 1, trainers)
+        self._progress_file = create_memory_file()
+        self._resources.callback(os.close, self._progress_file)
+        count = max(command.workers) + 1
+        self._workers = WorkerGroup(host.events, self.send, count, trainers, self._progress_file)
+        self._recipe: JobRecipe | None = None
+        self.device = "cpu"
+        """The device on which the job's own processes train."""
         self._switch: Child[ErrorReport, ErrorReport] | None = None
         self._forked = False
         self._next_poll_ms = 0
@@ -244,8 +254,19 @@ class HostedJob:
         # This imports torch if the task needs it. The agent's environment variables limit torch to one
         # thread.
         with gc_disabled():
-            learning = load_learning(deserialize(self._load_command.training, files), self._host.tasks)
-        return learning, JobLoaded(learning.measured_ns(), compute_fingerprint(learning), ["cpu"])
+            training = deserialize(self._load_command.training, files)
+            task = load_task(training, self._host.tasks)
+            self.device = choose_device(training, task, self._host.devices_in_use)
+            learning = load_learning(training, self._host.tasks, device=self.device)
+        loaded = JobLoaded(
+            learning.measured_ns(),
+            compute_fingerprint(learning),
+            [self.device],
+            setup=learning.describe_setup(),
+        )
+        if not training.untrained:
+            self._recipe = JobRecipe(files, loaded, self._progress_file)
+        return learning, loaded
 
     def _fork(self, nominal_ns: int) -> None:
         """Set up the job's sockets, CPU cores and shared memory, and fork the job's processes on this host.
@@ -314,7 +335,8 @@ class HostedJob:
             )
             for number in numbers
         ]
-        self._workers.fork(processes, host.launcher.send_heartbeat)
+        recipe = self._recipe and replace(self._recipe, nominal_ns=nominal_ns)
+        self._workers.fork(processes, host.launcher.send_heartbeat, recipe)
 
     def _fork_switch(self, workers: int) -> None:
         """Fork the switch process, which forwards messages between the workers of a large job.
@@ -413,6 +435,11 @@ class Agent:
             if self.trainers is not None:
                 self.trainers.close()
 
+    @property
+    def devices_in_use(self) -> list[str]:
+        """The device of each job on this host."""
+        return [job.device for job in self._jobs.values()]
+
     def remove_job(self, job: int) -> None:
         """Remove ``job`` from this host and release its resources."""
         self._jobs.pop(job).release()
@@ -459,6 +486,8 @@ class Agent:
     def _init_host(self, command: protocol.InitHost) -> None:
         """Set up this host for the run, and send its description to the launcher."""
         self.name = command.name
+        if command.visible_gpus is not None:
+            os.environ["CUDA_VISIBLE_DEVICES"] = command.visible_gpus
         if not command.inline:
             self.trainers = TrainerPoolHandle([self._out])
         if command.remote:  # a local agent writes everything into the run folder
@@ -478,6 +507,8 @@ class Agent:
         with self.launcher.keep_alive():
             if self.trainers is None:
                 import_user_modules(command.modules)
+                if command.visible_gpus != "":
+                    host_facts["gpus"] = len(list_gpus())
             elif command.modules:
                 self.trainers.request(command)
         self.launcher.write(protocol.HostInfo(host_facts))

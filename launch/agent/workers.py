@@ -17,7 +17,9 @@ from decentral.launch.process.exit_diagnosis import (
 )
 from decentral.launch.process.forking import Child, collect_garbage, fork
 from decentral.launch.process.lifecycle import ProgressTable, release_free_memory
+from decentral.launch.process.torch_children import fork_or_spawn
 from decentral.launch.protocol import FROM_TRAINER, FROM_WORKER, TO_WORKER
+from decentral.launch.worker.spawned_worker import JobRecipe, SpawnedWorker
 from decentral.launch.worker.worker import WorkerProcess
 from decentral.node.timekeeper_protocol import FROM_NODE, FROM_TIMEKEEPER
 
@@ -37,6 +39,7 @@ class WorkerGroup:
         count: one more than the highest worker number.
         trainer_pids: returns the IDs of the host's training processes. Like the workers, they are reported if
             they hang.
+        progress_file: the memory file for the ``ProgressTable``, or -1 for anonymous memory.
     """
 
     def __init__(
@@ -45,8 +48,9 @@ class WorkerGroup:
         report: Callable[[protocol.FromAgent], None],
         count: int,
         trainer_pids: Callable[[], Iterable[int]],
+        progress_file: int = -1,
     ) -> None:
-        self.progress_table = ProgressTable(count)
+        self.progress_table = ProgressTable(count, progress_file)
         self._events = events
         self._report = report
         self._trainer_pids = trainer_pids
@@ -62,8 +66,15 @@ class WorkerGroup:
         """Return the number of workers that have not exited."""
         return len(self._children)
 
-    def fork(self, processes: Sequence[WorkerProcess], after_each: Callable[[], None]) -> None:
+    def fork(
+        self,
+        processes: Sequence[WorkerProcess],
+        after_each: Callable[[], None],
+        recipe: JobRecipe | None = None,
+    ) -> None:
         """Fork all ``processes``, then tell them to start. ``after_each`` is called after each fork.
+
+        Workers that train models themselves need a ``recipe``, because they may have to be spawned.
 
         Raises:
             OSError: the host has run out of processes, file descriptors or memory. No worker is left running.
@@ -75,7 +86,7 @@ class WorkerGroup:
         release_free_memory()  # a smaller heap means fewer page tables to copy in every fork
         try:
             for process in processes:
-                child = fork(process.main, TO_WORKER, FROM_WORKER, self._events.descriptors)
+                child = self._start(process, recipe)
                 self._children[process.number] = child
                 on_message, on_exit = (
                     partial(self._forward_messages, process.number),
@@ -88,6 +99,17 @@ class WorkerGroup:
             raise
         # Start the workers only now. Running workers would compete with the remaining forks for a core.
         self.send(protocol.Proceed())
+
+    def _start(
+        self, process: WorkerProcess, recipe: JobRecipe | None
+    ) -> Child[protocol.FromWorker, protocol.ToWorker]:
+        private_fds = self._events.descriptors
+        if recipe is None:
+            return fork(process.main, TO_WORKER, FROM_WORKER, private_fds)
+        spawned = SpawnedWorker(process, recipe)
+        return fork_or_spawn(
+            process.main, spawned, TO_WORKER, FROM_WORKER, private_fds, shared_fds=[recipe.progress_file]
+        )
 
     def send(self, command: protocol.ToWorker, number: int | None = None) -> None:
         """Send a command to the worker ``number``, or to all workers if None. Exited workers are skipped."""

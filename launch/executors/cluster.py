@@ -33,6 +33,7 @@ from decentral.launch.hosts.user_modules import NO_USER_MODULES, UserModules
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.manifest import Job, Outcome
+from decentral.launch.trainers.devices import limit_inline_jobs
 from decentral.transport.channels import send_heartbeats
 
 _POLL_INTERVAL_S = 0.5
@@ -57,6 +58,8 @@ class ClusterExecutor(Executor):
         notify: receives a line of text about each slow setup step, such as copying software to a host.
         user_modules: the user's custom modules, which remote hosts need.
         inline: whether all nodes of a job run in one process.
+        use_gpus: whether any job may train on a GPU. Otherwise the hosts hide their GPUs, so that they can
+            fork their trainers, and so that no process takes GPU memory.
     """
 
     nodes_per_core = 32
@@ -69,6 +72,7 @@ class ClusterExecutor(Executor):
         user_modules: UserModules = NO_USER_MODULES,
         *,
         inline: bool = False,
+        use_gpus: bool = True,
     ) -> None:
         super().__init__()
         self._hosts = hosts
@@ -76,6 +80,7 @@ class ClusterExecutor(Executor):
         self._has_dropped_hosts = False
         self._consistency = HostConsistency()
         self._inline = inline
+        self._use_gpus = use_gpus
         self._one_host_per_job = False
         self._eligible_hosts: dict[str, Mapping[str, Any]] = {}
         """The facts of the hosts that each run complete jobs, by host name."""
@@ -150,7 +155,12 @@ class ClusterExecutor(Executor):
             network = (self._hosts.only(host.name) if self._inline else self._hosts).listen_request(host)
             connection.write(
                 protocol.InitHost(
-                    host.name, host.folder or DEFAULT_FOLDER, modules, **network, inline=self._inline
+                    host.name,
+                    host.folder or DEFAULT_FOLDER,
+                    modules,
+                    **network,
+                    inline=self._inline,
+                    visible_gpus=host.visible_gpus if self._use_gpus else "",
                 )
             )
         if remote := [connection for connection in self._connections.values() if connection.remote]:
@@ -249,6 +259,8 @@ class ClusterExecutor(Executor):
             PROCESS_BYTES + estimate_memory_bytes(spec, n, 0 if self._inline else NODE_BYTES) - AGENT_BYTES
         )
         by_memory: int = (facts["memory_available"] - AGENT_BYTES) // job_bytes
+        if self._inline and (by_gpus := limit_inline_jobs(spec.training, facts.get("gpus", 0))):
+            return max(1, min(by_memory, by_gpus))
         return max(1, min(by_memory, cores if self._inline else by_cores, by_cores))
 
     def _pick_host(self, spec: JobSpec) -> Hosts:

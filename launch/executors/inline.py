@@ -22,13 +22,15 @@ from decentral.errors import ConfigError, Interrupted, RunFailed
 from decentral.launch.executors.executor import Executor, outcome_from_error, wait_readable
 from decentral.launch.process.exit_diagnosis import ExitDiagnosis
 from decentral.launch.process.forking import Child, fork
-from decentral.launch.process.lifecycle import ProgressTable, gc_disabled
+from decentral.launch.process.lifecycle import ProgressTable, flush_output, gc_disabled
 from decentral.launch.process.signals import Interruption
+from decentral.launch.process.torch_children import can_fork_torch
 from decentral.launch.progress.display import Progress
 from decentral.launch.protocol import Evaluated
 from decentral.launch.run_folder.manifest import Job, Outcome
+from decentral.launch.trainers.devices import choose_device
 from decentral.launch.trainers.fingerprint import check_compiled, compute_fingerprint
-from decentral.launch.trainers.local import load_learning
+from decentral.launch.trainers.local import load_learning, load_task
 from decentral.launch.worker.agent_channel import ProgressReporter
 from decentral.launch.worker.inline_job import create_inline_job
 from decentral.launch.worker.workload import build_workload
@@ -78,15 +80,17 @@ class InlineExecutor(Executor):
     def start_job(self, job: Job, display: Progress, interruption: Interruption) -> None:
         """Start ``job`` in a forked process.
 
-        If the executor was created with ``parallel=False``, run the job to its end in this process instead.
+        With ``parallel=False``, or if a fork could not run torch, run the job to its end in this process.
         """
-        if not self._parallel:
+        if not (self._parallel and can_fork_torch()):
             self._ended_jobs.append(self._run_with_debugger(job, display, interruption))
             return
         # Load and warm up the task before forking, so that all jobs share this work. If the user's task
         # raises an exception, the job's process will raise it again and report it.
         with suppress(Exception), skip_breakpoints():
-            compute_fingerprint(load_learning(job.spec.training, self.tasks))
+            learning = load_learning(job.spec.training, self.tasks)
+            compute_fingerprint(learning)
+            learning.measured_ns()
         display.tick()
 
         table = ProgressTable(job.arm.nodes)
@@ -116,9 +120,21 @@ class InlineExecutor(Executor):
         torch.set_num_threads(self._previous_threads)
         self._restore_file_limit()
 
-    def run_as_child(self, job: Job, listener: Listener, interruption: Interruption) -> Outcome:
+    def run_as_child(
+        self,
+        job: Job,
+        listener: Listener,
+        interruption: Interruption,
+        *,
+        device: str | None = None,
+        nominal_ns: int = 0,
+    ) -> Outcome:
         """Run ``job`` to its end in the current process, which has no terminal, and return its outcome."""
-        return self._run(job, listener, interruption, refuse_breakpoints(_HIDDEN_BREAKPOINT_ADVICE))
+        breakpoints = refuse_breakpoints(_HIDDEN_BREAKPOINT_ADVICE)
+        try:
+            return self._run(job, listener, interruption, breakpoints, device=device, nominal_ns=nominal_ns)
+        finally:
+            flush_output()  # The parent may kill this process as soon as it has the outcome.
 
     def _run_with_debugger(
         self, job: Job, display: Progress, interruption: Interruption
@@ -151,17 +167,29 @@ class InlineExecutor(Executor):
         listener: Listener,
         interruption: Interruption,
         breakpoints: AbstractContextManager[None],
+        *,
+        device: str | None = None,
+        nominal_ns: int = 0,
     ) -> Outcome:
         """Run ``job`` to its end in the current process and return its outcome.
 
         The logs and models are the same as with one process per node, except for wall-clock times.
         The context ``breakpoints`` handles the breakpoints that are reached once the nodes have started.
+        Without a ``device``, the job trains on the first device that ``train.device`` allows.
+        ``nominal_ns`` is the compute time per round, if another process has measured it.
         """
         with ExitStack() as logs, skip_breakpoints():
             try:
-                check_compiled(job.spec.training)
-                learning, resumed = load_learning(job.spec.training, self.tasks), job.resumed
-                nominal_ns = learning.measured_ns() if resumed is None else resumed.nominal_ns
+                training = job.spec.training
+                resumed = job.resumed
+                check_compiled(training)
+                device = device or choose_device(training, load_task(training, self.tasks))
+                learning = load_learning(training, self.tasks, device=device)
+                if resumed is not None:
+                    nominal_ns = resumed.nominal_ns
+                nominal_ns = nominal_ns or learning.measured_ns()
+                setup = learning.describe_setup()
+                learning = learning.on_device(self.tasks)
                 workload = build_workload(job.spec.world, learning, nominal_ns)
                 inline_job = create_inline_job(
                     workload, learning, job.folder, listener=listener, logs=logs, resumed=resumed
@@ -172,11 +200,15 @@ class InlineExecutor(Executor):
                 with breakpoints:
                     inline_job.run(interruption)
             except (ConfigError, Interrupted) as error:
-                return outcome_from_error(error)
+                outcome = outcome_from_error(error)
             # As with the process executor, an error after the start counts as a node failure.
             except Exception as error:
-                return replace(outcome_from_error(error), exit_code=RunFailed.exit_code)
-            return Outcome("done", lost=tuple(inline_job.lost))
+                outcome = replace(outcome_from_error(error), exit_code=RunFailed.exit_code)
+            else:
+                outcome = Outcome("done", lost=tuple(inline_job.lost))
+        if setup is None:
+            return outcome
+        return replace(outcome, devices={"localhost": device}, training={"localhost": setup})
 
     def _poll(self, display: Progress, interruption: Interruption) -> None:
         """Wait briefly for messages from the jobs' processes and handle them.

@@ -222,6 +222,7 @@ class JobLoop:
             placement={host: format_ranges(self._placement.nodes_on(host)) for host in hosts},
             lost=tuple(supervisor.lost.values()),
             devices={host: ", ".join(message.devices) for host, message in self._loaded.items()},
+            training={host: message.setup for host, message in self._loaded.items() if message.setup},
         )
 
     @contextmanager

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from decentral.breakpoints import skip_breakpoints
-from decentral.errors import Interrupted, RunFailed
+from decentral.errors import DecentralError, Interrupted, RunFailed
 from decentral.launch.executors.executor import outcome_from_error
 from decentral.launch.executors.inline import POLL_INTERVAL_S, InlineExecutor
 from decentral.launch.executors.script_objects import dump_script_objects, load_script_objects
@@ -43,10 +43,12 @@ from decentral.launch.process.spawning import Exited, Parent, Printed, SpawnedCh
 from decentral.launch.progress.display import Progress
 from decentral.launch.protocol import Evaluated
 from decentral.launch.run_folder.manifest import Job, Outcome
+from decentral.launch.trainers.devices import choose_device, limit_inline_jobs
 from decentral.launch.trainers.fingerprint import warm_up
-from decentral.launch.trainers.local import load_task
+from decentral.launch.trainers.local import load_learning, load_task
 from decentral.launch.worker.agent_channel import ProgressReporter
 from decentral.system import INTERRUPT_SIGNALS, read_change_time_ns
+from decentral.training.gpu import list_gpus
 
 _WORKER_ENVIRONMENT = ENVIRONMENT | {
     "VECLIB_MAXIMUM_THREADS": "1",  # Apple's Accelerate ignores the other thread limits
@@ -71,10 +73,17 @@ class _Setup(NamedTuple):
 
 
 class _StartJob(NamedTuple):
-    """A pickled job, with the digest of the launcher's trial training if the worker must check its task."""
+    """A pickled job for a worker.
+
+    Attributes:
+        digest: the digest of the launcher's trial training, if the worker must check its task.
+        nominal_ns: the compute time per round that the launcher has measured, or 0.
+    """
 
     job: bytes
     digest: str | None
+    device: str
+    nominal_ns: int
 
 
 class _Rounds(NamedTuple):
@@ -91,8 +100,9 @@ class _Refused(NamedTuple):
 
 @dataclass
 class _Worker:
-    """The launcher's record of a worker: its current job, and the keys of the tasks that it has checked."""
+    """The launcher's record of a worker: its device, its current job, and the tasks that it has checked."""
 
+    device: str
     job: Job | None = None
     checked_tasks: set[str] = field(default_factory=set)
 
@@ -111,6 +121,10 @@ class SpawningExecutor(InlineExecutor):
         self._max_workers = max(1, psutil.virtual_memory().available // job_bytes)
         super().__init__(parallel=True)
         self._arms = [spec.arm for spec in specs]
+        self._use_gpus = any(arm.train.device != "cpu" for arm in self._arms)
+        gpu_count = len(list_gpus()) if self._use_gpus else 0
+        limits = [limit_inline_jobs(spec.training, gpu_count) for spec in specs]
+        self._max_gpu_jobs = min(filter(None, limits), default=None)
         self._setup: _Setup | None = None
         self._workers: dict[SpawnedChild, _Worker] = {}
         self._inbox = SimpleQueue[tuple[SpawnedChild, Any]]()
@@ -120,13 +134,20 @@ class SpawningExecutor(InlineExecutor):
 
     def max_concurrent_jobs(self, jobs: Sequence[Job], cores: int) -> int:
         """Return how many jobs to run at once. The free memory is a further limit here."""
+        if self._parallel and self._max_gpu_jobs is not None:
+            return min(self._max_workers, self._max_gpu_jobs)
         return min(self._max_workers, super().max_concurrent_jobs(jobs, cores))
 
     def start_job(self, job: Job, display: Progress, interruption: Interruption) -> None:
         """Send ``job`` to an idle or new worker, or else leave it for ``wait_for_job`` to run here."""
         if self._parallel:
             try:
-                self._send_to_worker(job)
+                device = self._choose_device(job)
+            except DecentralError as error:
+                self._ended_jobs.append((job, outcome_from_error(error)))
+                return
+            try:
+                self._send_to_worker(job, device)
             except Exception as error:  # pickling the user's objects can raise any exception
                 self._stop_using_workers(summarize_error(error.__cause__ or error), display)
             else:
@@ -142,7 +163,13 @@ class SpawningExecutor(InlineExecutor):
             self._workers.popitem()[0].close()
         super().close()
 
-    def _send_to_worker(self, job: Job) -> None:
+    def _choose_device(self, job: Job) -> str:
+        if job.arm.train.device == "cpu":
+            return "cpu"
+        in_use = [worker.device for worker in self._workers.values() if worker.job is not None]
+        return choose_device(job.spec.training, load_task(job.spec.training, self.tasks), in_use)
+
+    def _send_to_worker(self, job: Job, device: str) -> None:
         if self._setup is None:
             modules = find_user_modules(self._arms)
             imports = tuple(name for name in modules.imports if name != "__main__")
@@ -151,10 +178,12 @@ class SpawningExecutor(InlineExecutor):
                 modules.folders, imports, objects, sources, _list_read_files(), time.time_ns()
             )
         pickled = serialize(job)
-        child = next((child for child, worker in self._workers.items() if worker.job is None), None)
+        idle = {worker.device: child for child, worker in self._workers.items() if worker.job is None}
+        child = idle.get(device)
         if child is None:
-            child = SpawnedChild(f"{__name__}:serve_jobs", self._inbox, _WORKER_ENVIRONMENT)
-            self._workers[child] = _Worker()
+            hidden_gpus = {} if self._use_gpus else {"CUDA_VISIBLE_DEVICES": ""}
+            child = SpawnedChild(f"{__name__}:serve_jobs", self._inbox, _WORKER_ENVIRONMENT | hidden_gpus)
+            self._workers[child] = _Worker(device)
             child.send(tuple(self._setup))  # a plain tuple can be read before this module is imported
         worker, training, digest = self._workers[child], job.spec.training, None
         is_custom = custom_module_name(job.arm.data.name) is not None and not training.untrained
@@ -163,7 +192,11 @@ class SpawningExecutor(InlineExecutor):
             with suppress(Exception):
                 digest = _digest_task(self, job)
                 worker.checked_tasks.add(training.task_key)
-        child.send(tuple(_StartJob(pickled, digest)))
+        nominal_ns = 0
+        if training.measured:  # All jobs must get the same time, whichever worker runs them.
+            with skip_breakpoints():
+                nominal_ns = load_learning(training, self.tasks, device=device).measured_ns()
+        child.send(tuple(_StartJob(pickled, digest, device, nominal_ns)))
         worker.job = job
 
     def _stop_using_workers(self, cause: str, display: Progress) -> None:
@@ -309,7 +342,7 @@ def _find_change_time_ns(path: str) -> int | None:
 def _digest_task(executor: InlineExecutor, job: Job) -> str:
     """Return a hash of a short trial training with the task of ``job``, as ``executor`` has loaded it."""
     with skip_breakpoints():
-        return warm_up(load_task(job.spec.training, executor.tasks), job.spec.training.sgd)[1]
+        return warm_up(load_task(job.spec.training, executor.tasks), job.spec.training.trial_sgd)[1]
 
 
 # In a worker
@@ -331,9 +364,10 @@ def serve_jobs(parent: Parent) -> None:
             return
         is_first, table = False, ProgressTable(job.arm.nodes)
         with _send_rounds(table, parent):
-            outcome = executor.run_as_child(job, ProgressReporter(parent.send, table), parent.interruption)
-        sys.stdout.flush()
-        sys.stderr.flush()
+            reporter = ProgressReporter(parent.send, table)
+            outcome = executor.run_as_child(
+                job, reporter, parent.interruption, device=command.device, nominal_ns=command.nominal_ns
+            )
         parent.send(outcome)
 
 

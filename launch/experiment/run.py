@@ -86,7 +86,22 @@ class TrainingSpec:
         different classes with the same name can have the same ``repr``.
         """
         task = self.task.task if isinstance(self.task, StateExchangingTask) else self.task
-        return f"{id(type(task)):x} {self.task} {self.train.compile}"
+        return f"{id(type(task)):x} {self.task} {self.may_compile} {self.needs_gpu} {self.evaluate.batch}"
+
+    @property
+    def may_compile(self) -> bool:
+        """Whether compilation is turned on, and the job may train on a CPU."""
+        return self.train.compile and not self.needs_gpu
+
+    @property
+    def needs_gpu(self) -> bool:
+        """Whether the job trains on a GPU on every host."""
+        return self.train.device.startswith("cuda") and not self.untrained
+
+    @property
+    def trial_sgd(self) -> Sgd:
+        """The settings for a trial training on the CPU. A GPU job does not try the CPU's fast engines."""
+        return replace(self.sgd, gpu_slots=1) if self.needs_gpu else self.sgd
 
     def for_central_model(self) -> TrainingSpec:
         """Return the settings of a single node that trains with the batch size ``central_batch``."""

@@ -293,11 +293,13 @@ class TrainSettings(Settings):
         clip_norm: maximum gradient norm, for gradient clipping.
         drop_last: whether to skip the last batch of an epoch if it is incomplete.
         device: where models are trained and evaluated. `cpu` uses the CPU. `cuda` uses all GPUs of a host.
-            `cuda:N` uses only GPU number N. `auto` uses the GPUs if a host has any, and the CPU otherwise.
+            `cuda:N` uses only GPU number N. `auto` uses the GPUs if a host has any and the task has a PyTorch
+            model, and the CPU otherwise.
         compile: whether to compile the training step to machine code, which makes training on a CPU faster.
             If false, PyTorch runs the step, and the results differ in the last digits.
         together: maximum number of nodes whose models PyTorch trains together in one batched step, to save
-            time. Only small models that are not compiled are batched (docs/engines.md).
+            time. Only small models that are not compiled are batched (docs/engines.md). On a GPU, a lower
+            number needs less memory, and changes the last digits of the results.
     """
 
     mode: Literal["sgd", "none"] = "sgd"
@@ -513,19 +515,21 @@ class EvaluateSettings(Settings):
         after: which model of a node is evaluated. With `averaging`, it is the model right after the node's
             latest averaging step. With `training`, it is the model right after the last local step of the
             node's latest finished round, as in papers on personalization (docs/choosing.md).
+        batch: number of samples that PyTorch evaluates at once. Lower it if an evaluation runs out of memory.
+            The default depends on the model (docs/gpu.md).
     """
 
     samples: Annotated[int, Field(ge=1, examples=[1000])] | None = None
     split: Literal["test", "validation"] = "test"
     scope: Literal["global", "local"] = "global"
     after: Literal["averaging", "training"] = "averaging"
+    batch: Annotated[int, Field(ge=1, examples=[64])] | None = None
 
     @model_serializer(mode="wrap")
     def _omit_default(self, serialize: SerializerFunctionWrapHandler) -> Any:
-        """Write ``after`` only if it is used, so that other experiments keep their logs and job identity."""
-        return {
-            key: value for key, value in serialize(self).items() if (key, value) != ("after", "averaging")
-        }
+        """Write these keys only if they are used, so that other experiments keep their logs and identity."""
+        omitted = ("after", "averaging"), ("batch", None)
+        return {key: value for key, value in serialize(self).items() if (key, value) not in omitted}
 
 
 class ComputeSettings(Settings):

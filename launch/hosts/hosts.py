@@ -88,6 +88,7 @@ class Host(Defaults):
     bind: Annotated[str, Field(examples=["10.0.0.11"]), AfterValidator(_validate_bind)] | None = None
     nodes: Annotated[NodeNumbers, Field(min_length=1, examples=[(0, 1, 2)])] | None = None
     regions: Annotated[tuple[Text, ...], Field(min_length=1, strict=False)] | None = None
+    gpus: Annotated[NodeNumbers, Field(min_length=1, examples=[(2, 3)])] | None = None
     local: bool = False
 
     @model_validator(mode="after")
@@ -106,6 +107,11 @@ class Host(Defaults):
     def target(self) -> str:
         """The name or address under which the launcher reaches this host."""
         return self.address or self.name
+
+    @property
+    def visible_gpus(self) -> str | None:
+        """The value of ``CUDA_VISIBLE_DEVICES`` that ``gpus`` asks for, or None to keep the host's value."""
+        return None if self.gpus is None else ",".join(map(str, self.gpus))
 
     @property
     def port_range(self) -> tuple[int, int] | None:

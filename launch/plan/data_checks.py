@@ -223,7 +223,9 @@ def _try_task(job: JobSpec, tasks: dict[str, LoadedTask]) -> list[str]:
     """Train the job's custom task for a few steps, and return any problems."""
     name = job.arm.data.name
     try:
-        loss, _ = run_trial(lambda: warm_up(load_learning(job.training, tasks).loaded, job.training.sgd))
+        loss, _ = run_trial(
+            lambda: warm_up(load_learning(job.training, tasks).loaded, job.training.trial_sgd)
+        )
     except ConfigError as error:
         return [prefix_problem("data", text) for text in error.problems]
     except RunFailed as error:  # a metric failed

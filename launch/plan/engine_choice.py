@@ -114,7 +114,7 @@ def checkpoint_mismatch(job: JobSpec, checkpoint: Checkpoint) -> str | None:
         metric = json.loads(log.readline())["metric"]
     if metric != job.world.outline.metric.name:
         return f"it was evaluated with {metric}, but the task's metric is {job.world.outline.metric.name}"
-    if training.train.device == "cpu":
+    if training.train.device != "auto":
         from decentral.launch.trainers.server import Trainer  # it imports zmq, which validate does not need
 
         shapes = {name: tuple(shape) for name, _, shape in Trainer(load_learning(training, {})).state}

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import errno
 import traceback
 
-from decentral.errors import DecentralError, RunFailed
+from decentral.errors import DecentralError, RunFailed, is_out_of_memory
 from decentral.launch.protocol import ErrorReport
 from decentral.system import read_memory_limits
 
@@ -46,16 +45,6 @@ def summarize_error(error: BaseException) -> str:
     return f"ran out of memory{_describe_ulimit()}: {summary}"
 
 
-def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether an exception means that a memory allocation failed."""
-    if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == errno.ENOMEM):
-        return True
-    if getattr(error, "winerror", None) == 1455:  # Windows: the paging file is too small
-        return True
-    text = str(error).lower() if isinstance(error, RuntimeError) else ""
-    return any(phrase in text for phrase in _OUT_OF_MEMORY_PHRASES)
-
-
 def format_binary_size(count: int) -> str:
     """Format a number of bytes with a binary unit, such as ``512 MiB``."""
     for unit, name in ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")):
@@ -69,13 +58,3 @@ def _describe_ulimit() -> str:
     for flag, limit in read_memory_limits().items():
         return f" (its address space is limited to {format_binary_size(limit)}, ulimit {flag})"
     return ""
-
-
-_OUT_OF_MEMORY_PHRASES = (
-    "can't allocate memory",
-    "not enough memory",
-    "cannot allocate memory",
-    "out of memory",
-    "bad_alloc",
-)
-"""Phrases by which torch's allocators report a failed allocation in a plain ``RuntimeError``."""

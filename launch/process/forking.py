@@ -14,7 +14,7 @@ from functools import cache
 from typing import Any, Generic, TypeVar
 
 from decentral.codec import Codec
-from decentral.launch.process.lifecycle import die_with_parent
+from decentral.launch.process.lifecycle import die_with_parent, flush_output
 from decentral.transport.channels import Channel
 
 ToChildT = TypeVar("ToChildT", bound=tuple[Any, ...])
@@ -55,6 +55,8 @@ def fork(
 ) -> Child[FromChildT, ToChildT]:
     """Fork a child process that runs ``body`` and is killed when this process exits.
 
+    If the child runs torch, follow the rule in ``torch_children.py``.
+
     Args:
         body: the function to run. It receives the child's end of a channel to the parent. The child exits
             when the function returns or raises. Exceptions are printed, except for ``EOFError``, which means
@@ -68,6 +70,7 @@ def fork(
     """
     parent_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     parent = os.getpid()
+    flush_output()  # Otherwise the child would write the buffered text again.
     try:
         pid = os.fork()
     except OSError:

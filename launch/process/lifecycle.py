@@ -152,6 +152,13 @@ def termination_socket() -> Iterator[socket.socket]:
             signal.signal(signal.SIGTERM, previous_handler)
 
 
+def flush_output() -> None:
+    """Write the buffered text of standard output and standard error, unless they are closed."""
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        with suppress(OSError, ValueError):
+            stream.flush()
+
+
 def redirect_output(log: Path) -> None:
     """Append this process's standard output and standard error to the file ``log``."""
     try:
@@ -177,14 +184,19 @@ class ProgressTable:
 
     Args:
         workers: the number of rows, one per process of the job.
+        file: a memory file that holds the table, for spawned processes. With -1, only forks can share it.
     """
 
-    def __init__(self, workers: int) -> None:
-        self._rows = np.frombuffer(mmap.mmap(-1, workers * 16), dtype=[("round", "<i8"), ("loss", "<f8")])
+    def __init__(self, workers: int, file: int = -1) -> None:
+        size = 16 + workers * 16
+        if file >= 0:
+            os.ftruncate(file, size)
+        memory = mmap.mmap(file, size)
+        self._last_busy_s = np.frombuffer(memory, "<f8", count=1)
+        self._last_check_s = np.frombuffer(memory, "<f8", count=1, offset=8)
+        self._rows = np.frombuffer(memory, [("round", "<i8"), ("loss", "<f8")], offset=16)
         self._rows["loss"] = math.nan
         self._reported_rounds = np.zeros(workers, dtype=np.int64)
-        self._last_busy_s = np.frombuffer(mmap.mmap(-1, 8), dtype="<f8")
-        self._last_check_s = np.frombuffer(mmap.mmap(-1, 8), dtype="<f8")
         self._excused_check_s = 0.0
 
     def record(self, worker: int, round_: int, train_loss: float | None) -> None:

@@ -104,6 +104,7 @@ class Outcome:
         devices: the training devices on each host, such as ``cpu``.
         host_lost: whether the job failed because of its host, so that it may succeed on another host.
         checksum: the checksum of a finished job's files (see ``decentral.files.integrity``).
+        training: the engine and the sizes on each host, if they depend on the host's devices.
     """
 
     state: JobState
@@ -115,6 +116,7 @@ class Outcome:
     devices: Mapping[str, str] = field(default_factory=dict)
     host_lost: bool = False
     checksum: str | None = None
+    training: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
 
 HostFacts: TypeAlias = Mapping[str, Mapping[str, Any]]
@@ -241,6 +243,7 @@ class Manifest:
         """
         kept = {key: entry[key] for key in _WAITING if key in entry}
         self._content["jobs"][job.number].update({**kept, "taken_from": source})
+        self._record_training(job, entry.get("training", {}))
 
     def job_ended(
         self,
@@ -265,6 +268,14 @@ class Manifest:
             identity=identity,
             checksum=outcome.checksum,
         )
+        self._record_training(job, outcome.training)
+
+    def _record_training(self, job: Job, training: Mapping[str, Mapping[str, Any]]) -> None:
+        """Record the engine and the sizes that each host has chosen for its devices."""
+        if training:
+            engine = " and ".join(sorted({setup["engine"] for setup in training.values()}))
+            entry = self._content["jobs"][job.number]
+            entry.update(engine=engine, compiled=engine == "compiled", training=training)
 
     def end(self, outcome: Outcome) -> None:
         """Record the outcome of the whole run, and write the manifest."""

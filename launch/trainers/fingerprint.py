@@ -10,7 +10,8 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.compiler.cpu_support import unsupported_cpu_reason
-from decentral.errors import PreflightError
+from decentral.errors import PreflightError, RunFailed
+from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import TrainingSpec
 from decentral.launch.trainers.local import LocalLearning
 from decentral.seeding import Seeds
@@ -86,7 +87,8 @@ def compute_fingerprint(learning: LocalLearning) -> Fingerprint:
     Raises:
         PreflightError: the job uses compiled training steps, which this machine does not support.
     """
-    training, sgd = learning.training, learning.training.sgd
+    training = learning.training
+    sgd = training.trial_sgd
     check_compiled(training)
     key = repr((training.task_key, sgd))
     if key not in _warm_up_cache:
@@ -95,6 +97,19 @@ def compute_fingerprint(learning: LocalLearning) -> Fingerprint:
     for shard in learning.shards:
         digest.update(shard.size.to_bytes(8, "little") + shard.tobytes())
     return Fingerprint(*_warm_up_cache[key], shards=digest.hexdigest())
+
+
+def check_same_task(learning: LocalLearning, expected: tuple[float, str, str]) -> None:
+    """Raise ``RunFailed`` if this process has loaded other data or code than the process that started it.
+
+    A spawned process imports the user's modules again. ``expected`` is the fingerprint of its parent.
+    """
+    name = learning.training.data.name
+    if custom_module_name(name) is not None and compute_fingerprint(learning)[1:] != tuple(expected[1:]):
+        raise RunFailed(
+            f"the task {name} gives other results in each process that loads it; seed the random numbers "
+            "that create its data, and do not edit its files during a run"
+        )
 
 
 def warm_up(loaded: LoadedTask, sgd: Sgd) -> tuple[float, str]:

@@ -8,17 +8,21 @@ launch/trainers/client.py instead, and the training process then uses ``LocalLea
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property
 from io import BytesIO
 from pathlib import Path
 from statistics import fmean, median
+from time import perf_counter_ns
 
 import numpy as np
 
 from decentral import FloatArray, IntArray
 from decentral.files.atomic_write import write_atomically
 from decentral.launch.experiment.run import TrainingSpec
+from decentral.launch.protocol import TrainingSetup
+from decentral.launch.trainers.devices import move_to_device
 from decentral.launch.trainers.sample_selection import (
     partition_samples,
     select_evaluation_samples,
@@ -52,8 +56,8 @@ The paper calls this setting m (algorithms.md 3.5).
 _MEASURED_ROUNDS = 5
 _MALLOC_OPTIONS = {-1: 1 << 28, -2: 1 << 26, -3: 1 << 25}
 """Values in bytes for glibc's ``mallopt`` options M_TRIM_THRESHOLD, M_TOP_PAD and M_MMAP_THRESHOLD."""
-_step_ns_cache: dict[tuple[str, str], float] = {}
-"""Cache of the measured duration of one training step in nanoseconds, by task and training settings."""
+_step_ns_cache: dict[tuple[str, str, bool], float] = {}
+"""Cache of the measured duration of one training step in nanoseconds, by task, settings and device type."""
 
 
 @dataclass(frozen=True)
@@ -67,6 +71,8 @@ class LocalLearning:
         common: the initial model that all nodes share, shape (d,).
         common_metrics: the cached metrics of ``common``, so that not every node has to evaluate the same
             initial model. None if nodes start from different models or are evaluated differently.
+        device: the device that trains the nodes. It determines the engine and the sizes. The task computes on
+            the CPU until ``on_device`` is called, so a job can be prepared without GPU memory.
     """
 
     training: TrainingSpec
@@ -74,6 +80,33 @@ class LocalLearning:
     shards: list[IntArray]
     common: FloatArray
     common_metrics: Scores | None = None
+    device: str = "cpu"
+
+    def on_device(self, tasks: dict[str, LoadedTask]) -> LocalLearning:
+        """Return a version of this object that computes on ``device``. ``tasks`` caches the loaded tasks."""
+        if self.device == "cpu":
+            return self
+        key = f"{self.training.task_key} {self.device}"
+        if key not in tasks:
+            moved = copy(self.loaded)
+            move_to_device(moved, self.device)
+            tasks[key] = moved
+        return replace(self, loaded=tasks[key])
+
+    def describe_setup(self) -> TrainingSetup | None:
+        """Return the engine and the sizes for the manifest. None if the launcher has chosen the engine."""
+        if self.training.train.device == "cpu" or self.training.untrained:
+            return None
+        if self.central is not None:
+            return self.central.describe_setup()
+        engine = "task"
+        if isinstance(self.loaded, Compilable):
+            engine = self.loaded.engine(self._learner_settings(0), self._batch_sizes).name
+        return {
+            "engine": engine,
+            "together": self.max_batched(),
+            "evaluation_batch": self.operations.choose_evaluation_batch(self.device),
+        }
 
     @property
     def operations(self) -> TaskOperations:
@@ -89,7 +122,9 @@ class LocalLearning:
         if self.training.central_batch is None:
             return None
         all_samples = np.unique(np.concatenate(self.shards))
-        return LocalLearning(self.training.for_central_model(), self.loaded, [all_samples], self.common)
+        return LocalLearning(
+            self.training.for_central_model(), self.loaded, [all_samples], self.common, device=self.device
+        )
 
     @cached_property
     def rows(self) -> list[int]:
@@ -178,7 +213,14 @@ class LocalLearning:
         create = operations.learner
         if node in training.poisoned:
             create = operations.backdoor_learner if training.backdoor else operations.label_flipping_learner
-        return create(self.shards[node], replace(self.sgd_of(node), job_batch_sizes=self._batch_sizes))
+        return create(self.shards[node], self._learner_settings(node))
+
+    def _learner_settings(self, node: int) -> Sgd:
+        sgd = replace(self.sgd_of(node), job_batch_sizes=self._batch_sizes)
+        if self.device == "cpu":
+            return sgd
+        nodes = len(self.shards)
+        return replace(sgd, gpu_slots=min(nodes, self.training.train.together or nodes), node=node)
 
     def sgd_of(self, node: int) -> Sgd:
         """Return the training settings of ``node``, or those of the central model if the job has one."""
@@ -273,7 +315,8 @@ def load_task(training: TrainingSpec, tasks: dict[str, LoadedTask]) -> LoadedTas
     if key not in tasks:
         loaded = tasks[key] = training.task.load()
         if isinstance(loaded, Compilable):
-            loaded.compiled = training.train.compile
+            loaded.compiled = training.may_compile
+        operations_of(loaded).evaluation_batch = training.evaluate.batch
     return tasks[key]
 
 
@@ -281,6 +324,7 @@ def load_learning(
     training: TrainingSpec,
     tasks: dict[str, LoadedTask],
     common_metrics: Scores | None = None,
+    device: str | None = None,
 ) -> LocalLearning:
     """Load and partition the data of a job, and return the object that trains its nodes.
 
@@ -288,18 +332,24 @@ def load_learning(
         training: the job's training settings.
         tasks: a cache of loaded tasks, to which the job's task is added.
         common_metrics: the metrics of the shared initial model, if they are already known.
+        device: the device that will train the nodes (see ``LocalLearning``). By default, it is the CPU
+            unless the job needs a GPU.
 
     Raises:
         ConfigError: the data cannot be partitioned as requested, or the task does not support a setting.
         DataError: the data is missing or damaged.
     """
+    if device is None:
+        device = training.train.device if training.needs_gpu else "cpu"
     loaded = load_task(training, tasks)
     check_poisoning(training, loaded)
     check_membership_inference(training, loaded)
     if not training.untrained:
         _keep_freed_memory()
     common = loaded.initial(training.seeds.integer("model"))
-    learning = LocalLearning(training, loaded, partition_samples(training, loaded), common, common_metrics)
+    learning = LocalLearning(
+        training, loaded, partition_samples(training, loaded), common, common_metrics, device
+    )
     if not training.untrained:
         trained = learning.central or learning
         check_batches(trained.training.sgd, loaded, trained.shards)
@@ -307,6 +357,7 @@ def load_learning(
         check_resumable(training.data.name, learning.learner(0))
     if (
         common_metrics is not None
+        or device != "cpu"
         or learning.operations.recomputes_statistics
         or training.untrained
         or training.run.init != "common"
@@ -329,7 +380,7 @@ def _keep_freed_memory() -> None:
 
 
 def _measure_step_ns(learning: LocalLearning) -> float:
-    """Measure the CPU time of one training step on this machine, in nanoseconds.
+    """Measure the time of one training step on the job's device, in nanoseconds.
 
     The result is the median over several rounds, after one warm-up round. Call this function before the nodes
     start, because running nodes would slow the measurement down. The result is cached for all jobs with the
@@ -337,14 +388,21 @@ def _measure_step_ns(learning: LocalLearning) -> float:
     """
     training, node = learning.training, int(np.argmax(learning.rows))
     sgd = training.sgd
-    key = training.task_key, repr(sgd)
+    on_gpu = learning.device != "cpu"
+    key = training.task_key, repr(sgd), on_gpu
     if key in _step_ns_cache:
         return _step_ns_cache[key]
-    learner, steps = learning.learner(node), learning.steps[node]
+    read_clock_ns = read_work_clock_ns
+    if on_gpu:
+        read_clock_ns = perf_counter_ns  # CPU time would miss the wait for the GPU.
+        alone = training.train.model_copy(update={"together": 1})  # A real node trains only its own model.
+        learning = replace(learning, training=replace(training, train=alone)).on_device({})
+    learner = learning.learner(node)
+    steps = learning.steps[node]
     durations_ns = []
     for number in range(1 + _MEASURED_ROUNDS):
         learner.x[:] = learning.common
-        start_ns = read_work_clock_ns()
+        start_ns = read_clock_ns()
         learner.train(steps, training.seeds.rng("measure", number))
-        durations_ns.append(read_work_clock_ns() - start_ns)
+        durations_ns.append(read_clock_ns() - start_ns)
     return _step_ns_cache.setdefault(key, median(durations_ns[1:]) / steps)

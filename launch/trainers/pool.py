@@ -1,7 +1,9 @@
 """The trainer pool: the process that manages a host's trainers, which train and evaluate the nodes' models.
 
-The pool imports torch and loads each dataset once, so it can fork a new trainer process almost instantly. The
-pool also queues the nodes' requests and gives each one to the next idle trainer. If a trainer dies, the pool
+The pool imports torch and loads each dataset once, so it can fork a new trainer process almost instantly.
+If a GPU is visible, the trainers are spawned instead, and load the data themselves.
+
+The pool queues the nodes' requests and gives each one to the next idle trainer. If a trainer dies, the pool
 therefore knows which requests were affected. Of several requests to evaluate equal models on equal samples,
 only one reaches a trainer, unless the models are large.
 """
@@ -30,14 +32,13 @@ from decentral.launch.experiment.run import TrainingSpec, WorldSpec
 from decentral.launch.hosts.user_modules import import_user_modules
 from decentral.launch.process.event_loop import EventLoop
 from decentral.launch.process.exit_diagnosis import ExitDiagnosis
-from decentral.launch.process.failure import error_report, format_with_traceback
-from decentral.launch.process.forking import Child, collect_garbage, fork
+from decentral.launch.process.failure import error_report
+from decentral.launch.process.forking import Child, collect_garbage
 from decentral.launch.process.lifecycle import (
     create_memory_file,
     gc_disabled,
-    prefer_long_slices,
-    redirect_output,
 )
+from decentral.launch.process.torch_children import can_fork_torch, fork_or_spawn
 from decentral.launch.protocol import (
     AddJob,
     DataLoaded,
@@ -51,12 +52,13 @@ from decentral.launch.protocol import (
 )
 from decentral.launch.trainers import learner_export
 from decentral.launch.trainers.client import RemoteLearning, TrainerConnection
-from decentral.launch.trainers.devices import find_devices, move_to_device
+from decentral.launch.trainers.devices import find_devices
 from decentral.launch.trainers.fingerprint import compute_fingerprint
-from decentral.launch.trainers.local import load_learning
-from decentral.launch.trainers.server import Trainer, train_learners
+from decentral.launch.trainers.local import load_learning, load_task
+from decentral.launch.trainers.server import Trainer
 from decentral.launch.trainers.slots import Slots
 from decentral.launch.trainers.step_settings import get_step_settings
+from decentral.launch.trainers.trainer_process import run_trainer
 from decentral.training.engines.batched import MAX_BATCHED_MODELS
 from decentral.training.evaluation_cache import EvaluationCache
 from decentral.training.interfaces import LoadedTask
@@ -93,7 +95,7 @@ class TrainerPoolHandle:
     def __init__(self, private_fds: Iterable[int]) -> None:
         self._diagnosis = ExitDiagnosis()
         self._exit_description: str | None = None
-        self._child = fork(_run_pool, protocol.TO_POOL, protocol.FROM_POOL, private_fds)
+        self._child = fork_or_spawn(_run_pool, _run_pool, protocol.TO_POOL, protocol.FROM_POOL, private_fds)
 
     def load(
         self, job: int, world: WorldSpec, training: bytes, files: Mapping[str, str]
@@ -333,26 +335,31 @@ class TrainerPool:
         Also set up the shared memory through which the nodes pass their models to the training processes.
         """
         training: TrainingSpec = deserialize(command.training, command.files)
-        learning = load_learning(training, self._tasks)
-        job_devices = find_devices(training, learning.loaded)
+        job_devices = find_devices(training, load_task(training, self._tasks))
+        learning = load_learning(training, self._tasks, device=job_devices[0])
         host_fingerprint = compute_fingerprint(learning)
         slots_file = create_memory_file()
         trainer = Trainer(learning, slots_file)
-        if job_devices != ["cpu"]:
-            trainer.max_batched = min(training.train.together or MAX_BATCHED_ON_GPU, MAX_BATCHED_ON_GPU)
         self._jobs[command.job] = _Job(
             announcement=AddJob(
-                command, Path(os.devnull), learning.common_metrics, trainer.state, slots_file
+                command,
+                Path(os.devnull),
+                learning.common_metrics,
+                trainer.state,
+                slots_file,
+                None if can_fork_torch() else host_fingerprint,
             ),
             trainer=trainer,
-            batch_key=repr((training.task_key, training.sgd, type(learning.learner(0)))),
+            batch_key=repr((training.task_key, training.sgd, type(learning.learner(0)), trainer.max_batched)),
             devices=job_devices,
             survives_crash=training.run.on_node_failure == "continue",
             evaluations=EvaluationCache()
             if learning.torch_model and learning.common.nbytes <= MAX_COMPARED_BYTES
             else None,
         )
-        loaded = JobLoaded(learning.measured_ns(), host_fingerprint, job_devices)
+        loaded = JobLoaded(
+            learning.measured_ns(), host_fingerprint, job_devices, setup=learning.describe_setup()
+        )
         step_settings = [get_step_settings(learning, node) for node in range(len(learning.rows))]
         return DataLoaded(
             loaded,
@@ -390,7 +397,7 @@ class TrainerPool:
         for device in record.devices:
             running = sum(trainer.device == device for trainer in self._trainers)
             for _ in range(running, command.trainers if device == "cpu" else 1):
-                self._fork_trainer(device)
+                self._start_trainer(device)
         record.listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         record.listener.bind(command.address)
         record.listener.listen(1 << 12)
@@ -480,8 +487,8 @@ class TrainerPool:
             if busy and len(work) < min(work[0].job.trainer.max_batched, MIN_BATCHED_IF_BUSY):
                 return []  # more requests will arrive when the other trainers finish
             power_of_two = 1 << (len(work).bit_length() - 1)
-            # Batches are padded to a power of two, and padding costs as much time as real models.
-            if power_of_two < len(work) < 1.5 * power_of_two:
+            # On a CPU, batches are padded to a power of two, and padding costs as much time as real models.
+            if trainer.device == "cpu" and power_of_two < len(work) < 1.5 * power_of_two:
                 rest.extendleft(reversed(work[power_of_two:]))
                 del work[power_of_two:]
             self._last_trainer |= {(pending.request.job, pending.request.node): trainer for pending in work}
@@ -556,65 +563,29 @@ class TrainerPool:
                 pending.channel.send(ErrorReport(message))
             elif pending.request.job in self._jobs:
                 self._waiting.appendleft(pending._replace(batch_key=None, is_retry=True))
-        self._fork_trainer(trainer.device)
+        self._start_trainer(trainer.device)
 
-    def _fork_trainer(self, device: str) -> None:
-        jobs = {number: (job.trainer, job.announcement.log) for number, job in self._jobs.items()}
+    def _start_trainer(self, device: str) -> None:
+        jobs = {number: job.announcement for number, job in self._jobs.items()}
         collect_garbage()
 
-        def body(channel: Channel[protocol.ToTrainer, protocol.FromTrainer]) -> None:
+        def forked(channel: Channel[protocol.ToTrainer, protocol.FromTrainer]) -> None:
+            trainers = {number: job.trainer for number, job in self._jobs.items()}
             # Drop these references, or the jobs' models would stay in memory after the jobs have ended.
             for job in self._jobs.values():
-                os.close(job.announcement.file)
                 del job.trainer
-            _run_trainer(channel, device, jobs, self._tasks)
+            run_trainer(device, jobs, trainers, self._tasks, channel)
 
-        child = fork(body, protocol.TO_TRAINER, protocol.FROM_TRAINER, self._events.descriptors)
+        child = fork_or_spawn(
+            forked,
+            partial(run_trainer, device, jobs, {}, {}),
+            protocol.TO_TRAINER,
+            protocol.FROM_TRAINER,
+            self._events.descriptors,
+            shared_fds=[job.file for job in jobs.values()],
+        )
         process = _TrainerProcess(child, device)
         self._trainers.append(process)
         self._events.watch_child(
             child, partial(self._forward_reply, process), partial(self._handle_trainer_exit, process)
         )
-
-
-def _run_trainer(
-    pool: Channel[protocol.ToTrainer, protocol.FromTrainer],
-    device: str,
-    jobs: dict[int, tuple[Trainer, Path]],
-    tasks: dict[str, LoadedTask],
-) -> None:
-    """Run a training process: handle the training and evaluation requests that arrive from ``pool``.
-
-    ``pool`` also sends messages that add and remove jobs.
-    """
-    prefer_long_slices()
-    logging_job = None
-    while True:
-        match message := pool.receive():
-            case RemoveJob(job):
-                jobs.pop(job, None)
-            case AddJob((job, training, files), log, scores, state, file):
-                learning = load_learning(deserialize(training, files), tasks, scores)
-                jobs[job] = Trainer(learning, file, state), log
-                os.close(file)
-            case _:
-                job = message.requests[0].job if isinstance(message, TrainBatch) else message.job
-                if logging_job != job:
-                    redirect_output(jobs[job][1])
-                    logging_job = job
-                try:
-                    # Inside the try block, so that the requesting node gets the error if the device is
-                    # unusable.
-                    for loaded in tasks.values():
-                        move_to_device(loaded, device)
-                    if isinstance(message, TrainBatch):
-                        prepared = [jobs[request.job][0].prepare(request) for request in message.requests]
-                        reply: protocol.FromTrainer = TrainerReply(
-                            tuple(train_learners(prepared, message.requests[0].steps))
-                        )
-                    else:
-                        reply = jobs[job][0].handle(message)
-                except BaseException as error:  # the user's model may raise anything
-                    reply = ErrorReport(format_with_traceback(error))
-                sys.stdout.flush()
-                pool.send(reply)

@@ -151,8 +151,7 @@ class Trainer:
     def compute_evaluation_key(self, request: EvaluateModel) -> Hashable:
         """Return a key that two requests of this job share if they have equal models and equal samples.
 
-        The result is None for the shared initial model. Its metrics were computed before the job started, on
-        the CPU, so they must not replace an evaluation on a GPU.
+        The result is None for the shared initial model. Its metrics were computed before the job started.
         """
         model, evaluation = self.slots.inputs[request.node]["model"], self._get_evaluation(request.node)
         if evaluation.get_initial_metrics(model, final=request.final) is not None:

@@ -24,7 +24,6 @@ from decentral.launch.process.signals import Interruption
 from decentral.launch.run_folder.checkpoints import Checkpoint, CheckpointSchedule, prune_checkpoints
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.run_folder.lost_nodes import MIN_NODES, LostNode
-from decentral.launch.trainers.devices import find_devices, move_to_device
 from decentral.launch.trainers.inline_batching import BatchedLearning, prepare_inline_training
 from decentral.launch.trainers.local import LocalLearning
 from decentral.launch.worker.checkpointing import CheckpointCommitter, WorkerSaver, save_model
@@ -269,7 +268,6 @@ def create_inline_job(
     """
     if not learning.training.untrained:
         learning.save_partition(folder.partition)
-        move_to_device(learning.loaded, find_devices(learning.training, learning.loaded)[0])
         workload = replace(workload, learning=prepare_inline_training(learning))
 
     # Leave half of the open files to the user's code and the libraries.

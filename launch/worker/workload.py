@@ -163,7 +163,7 @@ def load_workload(run: JobSpec, tasks: dict[str, LoadedTask]) -> Workload:
 
     ``tasks`` caches the loaded tasks across jobs.
     """
-    learning = load_learning(run.training, tasks)
+    learning = load_learning(run.training, tasks).on_device(tasks)
     return build_workload(run.world, learning, learning.measured_ns())
 
 

@@ -252,29 +252,6 @@ def test_learner_with_hidden_state_stays_on_one_trainer(processes: ClusterExecut
     assert found.models.tobytes() == run(settings, tmp_path / "inline").models.tobytes()
 
 
-@pytest.mark.parametrize(("device", "used"), [("cuda", ["cuda:0", "cuda:1"]), ("cuda:1", ["cuda:1"])])
-def test_every_requested_gpu_gets_a_trainer(
-    device: str, used: list[str], processes: ClusterExecutor, tmp_path: Path
-) -> None:
-    """No GPU is needed: the task pretends to have two and computes on the CPU."""
-    seen = tmp_path / "seen"
-    seen.mkdir()
-    moving = DIGITS | {"name": "tests.support.failing_tasks:Moving", "settings": {"seen": str(seen)}}
-    settings = arm(**SETTINGS | {"data": moving, "train": SETTINGS["train"] | {"device": device}})
-    found = run(settings, tmp_path / "processes", executor=processes)
-    assert sorted(path.name for path in seen.iterdir()) == used
-    assert found.outcome.devices == {"localhost": ", ".join(used)}
-    assert found.models.tobytes() == run(arm(**SETTINGS), tmp_path / "cpu").models.tobytes()
-
-
-def test_unusable_gpu_is_reported_with_the_reason(processes: ClusterExecutor, tmp_path: Path) -> None:
-    refused = {"data": DIGITS | {"name": "tests.support.failing_tasks:Refused"}}
-    settings = arm(**SETTINGS | refused | {"train": SETTINGS["train"] | {"device": "cuda"}})
-    outcome = run_for_outcome(settings, tmp_path, executor=processes)
-    assert outcome.state == "failed"
-    assert "cuda:0 is busy or unavailable" in (outcome.cause or "")
-
-
 def test_a_host_without_gpus_is_named(processes: ClusterExecutor, tmp_path: Path) -> None:
     if torch.cuda.device_count():
         pytest.skip("this host has a GPU")

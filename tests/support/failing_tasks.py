@@ -1,10 +1,9 @@
-"""Custom tasks that fail during training, keep state that is not saved, or simulate GPUs."""
+"""Custom tasks that fail during training, or keep state that is not saved."""
 
 from __future__ import annotations
 
 import os
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -99,38 +98,4 @@ class ReportsProcess(Quadratic):
             return instance
 
         loaded.learner = reporting  # type: ignore[method-assign]
-        return loaded
-
-
-@dataclass(frozen=True, kw_only=True)
-class Moving(Digits):
-    """A digits task that simulates two GPUs but computes on the CPU.
-
-    For each device that it is moved to, it creates a file in the folder ``seen``.
-    """
-
-    seen: str
-
-    def load(self) -> Any:
-        import torch
-
-        loaded = super().load()
-        torch.cuda.device_count = lambda: 2  # type: ignore[assignment]
-        loaded.move = lambda device: Path(self.seen, device).touch()  # type: ignore[method-assign]
-        return loaded
-
-
-@dataclass(frozen=True, kw_only=True)
-class Refused(Digits):
-    """A digits task that simulates one GPU, and fails when it is moved to that GPU."""
-
-    def load(self) -> Any:
-        import torch
-
-        def move(device: str) -> None:
-            raise RuntimeError(f"{device} is busy or unavailable")
-
-        loaded = super().load()
-        torch.cuda.device_count = lambda: 1  # type: ignore[assignment]
-        loaded.move = move  # type: ignore[method-assign]
         return loaded

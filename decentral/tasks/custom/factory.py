@@ -57,6 +57,7 @@ class ModuleFactory:
         if isinstance(module, nn.Module) and module.training:
             module.train()  # an override of train() may freeze parameters
         self._check(module)
+        module.cpu()  # The model is checked on the CPU, and only train.device decides where it trains.
         if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
             with (
                 explain_user_errors("the model fails", "correct it"),

@@ -31,6 +31,7 @@ from decentral.training.losses_and_metrics import (
     root_mean_squared_error,
     squared_error,
 )
+from decentral.training.mixed_devices import allow_any_device
 
 _CUSTOM_LOSS_ADVICE = "or pass your own loss and metrics"
 _TRIAL_TARGET_COUNT = 16
@@ -70,6 +71,8 @@ def choose_objective(
     """
     if (not metrics) != (higher_is_better is None):
         raise ConfigError("only one of metrics and higher_is_better is given; pass both or neither")
+    loss = allow_any_device(loss)
+    metrics = {name: allow_any_device(metric) for name, metric in (metrics or {}).items()}
     labels = splits["train"].labels
     is_classification, targets = (
         labels.dtype.kind != "f",

@@ -26,6 +26,7 @@ from decentral.training.inspection.steps import Steps, is_small
 from decentral.training.inspection.tracing import Trace
 from decentral.training.interfaces import Metric, PartlyExchanged, Shapes, Split, Task
 from decentral.training.losses_and_metrics import Loss, MetricFunction
+from decentral.training.mixed_devices import allow_any_device
 from decentral.training.rng_state import RngScope
 from decentral.training.torch_task import LoadedTorchTask
 
@@ -130,7 +131,7 @@ def task(
         )
 
     def prepare_for(module: torch.nn.Module) -> Prepare:
-        return prepare or partial(_convert_inputs, dtype=next(module.parameters()).dtype)
+        return allow_any_device(prepare) or partial(_convert_inputs, dtype=next(module.parameters()).dtype)
 
     @cache
     def get_inspection() -> _Inspection:
@@ -160,18 +161,19 @@ def task(
         parameters = {name: value for name, value in module.named_parameters() if value.requires_grad}
         get_checked_tensors(module, _shapes(parameters))
         prepare_batch = prepare_for(module)
+        augment_batch = allow_any_device(augment)
         snapshot = Snapshot({"model": module, "loss": loss, "prepare": prepare, "augment": augment})
         try:
             with RngScope():
                 outputs, max_batch = _try_forward(
-                    module, _example_batch(splits["train"].inputs, size), prepare_batch, augment
+                    module, _example_batch(splits["train"].inputs, size), prepare_batch, augment_batch
                 )
                 objective = choose_objective(splits, outputs, loss, metrics, higher_is_better)
         finally:
             snapshot.restore()
         with explain_user_errors("a training step fails", "correct the model or the loss"):
             findings = inspect_model(
-                factory, module, Steps(splits, prepare_batch, augment, objective.loss, size)
+                factory, module, Steps(splits, prepare_batch, augment_batch, objective.loss, size)
             )
         tensors = named_tensors(module)
         changed = {name: tensors[name] for name in findings.statistics}
@@ -240,7 +242,7 @@ def task(
                 task=self,
                 recomputes=self.buffers == "recompute" and bool(inspection.statistics),
                 prepare=inspection.prepare,
-                augment=augment,
+                augment=allow_any_device(augment),
                 batch=inspection.batch,
                 loss=inspection.objective.loss,
                 metrics=inspection.objective.metrics,

@@ -36,6 +36,8 @@ def explain_user_errors(problem: str, advice: str) -> Iterator[None]:
         ]
         location = f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""
         cause = f"{type(error).__name__}: {error}".partition("\n")[0]
+        if "cuda" in cause and "device" in cause:
+            advice = "models are checked on the CPU, so give new tensors the device of the inputs"
         raise ConfigError(f"{problem}: {cause}{location}; {advice}") from error
 
 

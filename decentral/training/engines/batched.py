@@ -2,6 +2,9 @@
 
 For a small model, the overhead of calling torch costs more than the arithmetic. Stacked models share that
 overhead. The position of a model in the stack is called its slot.
+
+Which nodes train together depends on timing, so it must not affect the results. On a CPU, a trial checks that
+all slots and stack sizes round alike. On a GPU, a job has one stack size, and each node has a fixed slot.
 """
 
 # torch is imported lazily: the import takes a second, and validating an experiment does not need it.
@@ -9,14 +12,17 @@ overhead. The position of a model in the stack is called its slot.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
 from decentral import AnyArray, FloatArray, IntArray
+from decentral.errors import raise_if_out_of_memory
 from decentral.training.batches import DataSplit, Prepare
 from decentral.training.engines.engine import EngineLearner
 from decentral.training.flat_model import FlatModel, draw_initial_model, tensor_views
+from decentral.training.gpu import explain_gpu_memory
 from decentral.training.interfaces import Poll, Sgd, size_of
 from decentral.training.losses_and_metrics import Loss
 from decentral.training.rng_state import RngScope, rng_fingerprint
@@ -31,6 +37,8 @@ More models gain little on a CPU, because arithmetic then dominates a step of th
 """
 MAX_BATCHED_MULTIPLICATIONS = {"cpu": 10_000_000, "cuda": 1_000_000_000}
 """The number of multiplications per forward pass up to which batching is faster, by device type."""
+_MAX_VALUES_ON_GPU = 1 << 26
+"""The most parameters and layer outputs in a stack on a GPU. A step needs a few times this memory."""
 _TRIAL_STEPS = 2
 """The number of steps in the trial that checks whether a model's result depends on its slot."""
 _CHECKED_SAMPLES = 256
@@ -52,14 +60,17 @@ class BatchedEngine:
     Attributes:
         shapes: the names and shapes of a model's tensors.
         max_models: the maximum number of models in one step.
+        has_fixed_slots: whether every step has ``max_models`` slots, and each node always uses the same one.
     """
 
     name: Literal["batched"] = "batched"
 
     def __init__(self, model: FlatModel, loss: Loss, prepare: Prepare) -> None:
         self._module, self.shapes, self._loss, self._prepare = model.module, model.shapes, loss, prepare
-        self._device, self._device_type = model.device, model.device.partition(":")[0]
-        self.max_models = MAX_BATCHED_MODELS[self._device_type]
+        self._device = model.device
+        self._device_scope = model.device_scope
+        self.has_fixed_slots = model.device != "cpu"
+        self.max_models = MAX_BATCHED_MODELS[model.device.partition(":")[0]]
         self._recordings: dict[int, Callable[..., Sequence[torch.Tensor]]] = {}
 
     def create_learner(self, samples: DataSplit, shard: IntArray, sgd: Sgd) -> BatchedLearner:
@@ -77,22 +88,27 @@ class BatchedEngine:
         CPU, only a stack of one model rounds differently, so the size is at least two. It is also a power of
         two, so that only a few sizes occur.
         """
-        return self.max_models if self._device_type == "cuda" else max(2, 1 << (model_count - 1).bit_length())
+        return self.max_models if self.has_fixed_slots else max(2, 1 << (model_count - 1).bit_length())
 
-    def is_suitable(self, inputs: AnyArray) -> bool:
-        """Return whether this module is small enough for stacking to be faster, and draws no random numbers.
+    def count_suitable_models(self, inputs: AnyArray, device_type: str) -> int:
+        """Return how many models are worth stacking on a ``device_type``, which is ``cpu`` or ``cuda``.
 
-        The size is measured in multiplications and not in time, so that all hosts and runs decide alike.
-        ``inputs`` are the inputs of one batch, as the dataset stores them.
+        The result is 0 if the module draws random numbers, or is too large for stacking to be faster. The
+        size is counted and not timed, so that all hosts and runs decide alike. ``inputs`` are the inputs of
+        one batch, as the dataset stores them.
         """
         import torch
 
         multiplications = 0
+        values = size_of(self.shapes)
 
         def count(module: torch.nn.Module, _: Any, output: Any) -> None:
-            nonlocal multiplications
+            nonlocal multiplications, values
+            if not isinstance(output, torch.Tensor):
+                return
+            values += output.numel()
             weight = getattr(module, "weight", None)
-            if isinstance(weight, torch.Tensor) and weight.dim() > 1 and isinstance(output, torch.Tensor):
+            if isinstance(weight, torch.Tensor) and weight.dim() > 1:
                 multiplications += output.numel() * weight[0].numel()
 
         hook = torch.nn.modules.module.register_module_forward_hook(count)
@@ -100,7 +116,15 @@ class BatchedEngine:
             before = rng_fingerprint()
             self._module(self._prepare(torch.from_numpy(inputs.copy()).to(self._device)))
             uses_rng = rng_fingerprint() != before
-        return not uses_rng and multiplications <= MAX_BATCHED_MULTIPLICATIONS[self._device_type]
+        if uses_rng or multiplications > MAX_BATCHED_MULTIPLICATIONS[device_type]:
+            return 0
+        limit = MAX_BATCHED_MODELS[device_type]
+        return limit if device_type == "cpu" else min(limit, _MAX_VALUES_ON_GPU // values)
+
+    def explain_memory(self) -> AbstractContextManager[None]:
+        """Return a context that names the settings to change if the GPU runs out of memory."""
+        when = f"while it trained {self.max_models} models together"
+        return explain_gpu_memory(when, f"set train.together below {self.max_models}, lower train.batch")
 
     def find_max_models(self, x: FloatArray, inputs: AnyArray, targets: AnyArray) -> int:
         """Return how many models can be stacked without changing a bit of their results, or 0 if too few can.
@@ -244,7 +268,9 @@ class BatchedEngine:
             weights: torch.Tensor,
         ) -> torch.Tensor:
             model = dict(zip(names, parameters, strict=True))
-            outputs = functional_call(self._module, model, (self._prepare(inputs),))
+            prepared = self._prepare(inputs)
+            with self._device_scope():
+                outputs = functional_call(self._module, model, (prepared,))
             return (vmap(sample_loss)(outputs, targets) * weights).sum()
 
         *values, inputs, targets, weights = tensors
@@ -306,7 +332,8 @@ class BatchedLearner(EngineLearner):
         weights = np.zeros(self._sgd.batch, dtype=np.float32)
         positions[: len(samples)], weights[: len(samples)] = self._shard[samples], 1 / len(samples)
         batch = self._samples.inputs[positions], self._samples.labels[positions], weights
-        return self._engine.compute_gradient(x, batch)
+        with self._engine.explain_memory():
+            return self._engine.compute_gradient(x, batch)
 
     def train_together(
         self, learners: Sequence[BatchedLearner], steps: int, rngs: Sequence[np.random.Generator]
@@ -321,13 +348,31 @@ class BatchedLearner(EngineLearner):
             steps: the number of SGD steps, which is the same for all nodes.
             rngs: the random number generator of each node.
         """
+        stacks: list[dict[int, BatchedLearner]] = [{} for _ in learners]
+        for index, learner in enumerate(learners):
+            slot = learner._sgd.node % self.lanes if self._engine.has_fixed_slots else index
+            first_with_room = next(stack for stack in stacks if slot not in stack)
+            first_with_room[slot] = learner
+        rng_of = dict(zip(learners, rngs, strict=True))
+        losses: dict[BatchedLearner, float] = {}
+        with self._engine.explain_memory():
+            for stack in filter(None, stacks):
+                losses |= self._train_stack(stack, steps, rng_of)
+        return [losses[learner] for learner in learners]
+
+    def _train_stack(
+        self,
+        stack: Mapping[int, BatchedLearner],
+        steps: int,
+        rng_of: Mapping[BatchedLearner, np.random.Generator],
+    ) -> dict[BatchedLearner, float]:
+        """Train the learners of ``stack``, which lists them by slot, and return the mean loss of each."""
+        learners = [stack.get(slot, self) for slot in range(max(stack) + 1)]  # The gaps are padding.
         slots = self._engine.slots_for(len(learners))
         positions = np.zeros((steps, slots, self._sgd.batch), dtype=np.int64)
-        weights = np.zeros(
-            positions.shape, dtype=np.float32
-        )  # Each sample's factor in its batch's mean loss.
-        for slot, (learner, rng) in enumerate(zip(learners, rngs, strict=True)):
-            chosen, sizes = learner._epochs.take(steps, rng)
+        weights = np.zeros(positions.shape, dtype=np.float32)  # A sample's factor in its batch's mean loss.
+        for slot, learner in stack.items():
+            chosen, sizes = learner._epochs.take(steps, rng_of[learner])
             start = 0
             for step, size in enumerate(sizes):
                 positions[step, slot, :size] = chosen[start : start + size]
@@ -347,15 +392,15 @@ class BatchedLearner(EngineLearner):
         velocities = [learner._velocity for learner in learners if learner._velocity is not None]
         momenta = np.stack(velocities) if velocities else None
         losses = self._engine.train(models, momenta, (inputs, targets, weights), self._sgd)
-        for slot, learner in enumerate(learners):
+        for slot, learner in stack.items():
             np.copyto(learner.x, models[slot])
             if learner._velocity is not None and momenta is not None:
                 np.copyto(learner._velocity, momenta[slot])
-        return losses
+        return {learner: losses[slot] for slot, learner in stack.items()}
 
 
 def try_batched_engine(
-    model: FlatModel, samples: DataSplit, batch: int, loss: Loss, prepare: Prepare
+    model: FlatModel, samples: DataSplit, batch: int, loss: Loss, prepare: Prepare, *, gpu_slots: int = 0
 ) -> BatchedEngine | None:
     """Return an engine that trains several nodes' models in one vectorized step, if that suits the model.
 
@@ -367,9 +412,13 @@ def try_batched_engine(
         batch: the mini-batch size.
         loss: computes the mean loss of a batch.
         prepare: converts inputs from the dataset to the type, scale and layout that the module expects.
+        gpu_slots: the most models that a GPU may train together, or 0 if the job trains on a CPU.
     """
     only_parameters = len(model.parameters) == len(model.shapes) and not [*model.module.buffers()]
     if model.needs_conversion or not only_parameters:
+        return None
+    # vmap applies an embedding's padding_idx only to the first model, and a trial may meet no padding.
+    if gpu_slots and any(getattr(layer, "padding_idx", None) is not None for layer in model.module.modules()):
         return None
     x = draw_initial_model(model.factory, model.shapes, 0)
     model.load(x)
@@ -377,12 +426,18 @@ def try_batched_engine(
     positions = samples.positions_of(np.arange(batch) % len(samples))
     inputs, targets = samples.inputs[positions], samples.labels[positions]
     try:
-        if not (engine.is_suitable(inputs) and _is_per_sample_mean(model, samples, loss, prepare)):
+        suitable = engine.count_suitable_models(inputs, "cuda" if gpu_slots else "cpu")
+        if not (suitable and _is_per_sample_mean(model, samples, loss, prepare)):
             return None
-        engine.max_models = engine.find_max_models(x, inputs, targets)
-    except Exception:  # torch cannot vectorize the module, or the loss needs more than one sample
+        if gpu_slots:
+            engine.compute_gradient(x, (inputs, targets, np.ones(batch, dtype=np.float32)))
+            engine.max_models = min(suitable, gpu_slots)
+        else:
+            engine.max_models = engine.find_max_models(x, inputs, targets)
+    except Exception as error:  # torch cannot vectorize the module, or the loss needs more than one sample
+        raise_if_out_of_memory(error)
         return None
-    return engine if engine.max_models else None
+    return engine if engine.max_models > 1 else None
 
 
 def _is_per_sample_mean(model: FlatModel, samples: DataSplit, loss: Loss, prepare: Prepare) -> bool:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 import numpy as np
@@ -16,6 +16,7 @@ from decentral.seeding import Seeds
 from decentral.training.batches import DataSplit, Prepare
 from decentral.training.engines.engine import EngineLearner
 from decentral.training.flat_model import FlatModel
+from decentral.training.gpu import explain_gpu_memory
 from decentral.training.interfaces import Poll, Sgd, size_of
 from decentral.training.losses_and_metrics import Loss
 from decentral.training.optimizers import Optimizer
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     import torch
 
 _GENERATOR_KEY_PREFIX = "generator"
+_explain_memory = partial(explain_gpu_memory, "in training", "lower train.batch")
 
 
 @dataclass(frozen=True)
@@ -86,6 +88,7 @@ class EagerLearner(EngineLearner):
         """Return the state of the optimizer and of any random number generators in the user's model code."""
         return self._optimizer.state() | self._generator_states
 
+    @explain_gpu_memory("for the optimizer state", "use a train.optimizer with less state")
     def restore(self, state: Mapping[str, AnyArray]) -> None:
         """Load the optimizer state and the random generator states that ``state()`` returned.
 
@@ -117,12 +120,12 @@ class EagerLearner(EngineLearner):
         model, losses = self._model, []
         model.load(self._x)
         generators = dict(zip(self._generator_states, model.generators, strict=True))
-        with self._rng_scope:
+        with self._rng_scope, _explain_memory():
             for name, generator in generators.items():
                 set_state(generator, self._generator_states[name])
             for inputs, targets in self._iter_batches(steps, rng):
                 model.module.zero_grad()
-                loss = self._loss(model.module(self._prepare(inputs)), targets)
+                loss = self._loss(model.forward(self._prepare(inputs)), targets)
                 loss.backward()  # type: ignore[no-untyped-call]
                 self._optimizer.step()
                 losses.append(loss.detach())
@@ -161,7 +164,7 @@ class EagerLearner(EngineLearner):
         model = self._model
         model.load(x)
         self._batch_scope.restart(seed)
-        with self._batch_scope:
+        with self._batch_scope, _explain_memory():
             for index, generator in enumerate(model.generators):
                 reseed(generator, Seeds(seed).integer("generator", index))
             inputs, targets = (
@@ -169,7 +172,7 @@ class EagerLearner(EngineLearner):
                 for array in self._samples.read_batch(self._shard[samples])
             )
             model.module.zero_grad()
-            loss = self._loss(model.module(self._prepare(inputs)), targets)
+            loss = self._loss(model.forward(self._prepare(inputs)), targets)
             if backward:
                 loss.backward()  # type: ignore[no-untyped-call]
         model.check_state()

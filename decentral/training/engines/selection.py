@@ -2,6 +2,7 @@
 
 The compiled engine runs a training step as machine code. The batched engine trains the models of several
 nodes at once. An engine is verified in a trial, which compares a few of its steps with plain PyTorch.
+Trials always run on the CPU, so the choice of an engine does not depend on a GPU or on its free memory.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import numpy as np
 from decentral import FloatArray
 from decentral.breakpoints import count_breakpoints
 from decentral.compiler.tensors import UnsupportedError
+from decentral.errors import raise_if_out_of_memory
 from decentral.training.batches import DataSplit, Prepare
 from decentral.training.codegen import module_step
 from decentral.training.codegen.optimizer_step import get_update_rule
@@ -50,7 +52,7 @@ class FastEngines:
         positions = reference.samples.positions_of(np.arange(min(_EXAMPLE_COUNT, len(reference.samples))))
         self._examples = reference.samples.inputs[positions], reference.samples.labels[positions]
         self._compiled_engines: dict[Hashable, CompiledEngine | str] = {}
-        self._batched_engines: dict[int, BatchedEngine | None] = {}
+        self._batched_engines: dict[Hashable, BatchedEngine | None] = {}
 
     def get_compiled(self, sgd: Sgd, sizes: Collection[int]) -> CompiledEngine | str:
         """Return the compiled training engine, or a string that says why it cannot be used.
@@ -69,6 +71,7 @@ class FastEngines:
             except UnsupportedError as error:
                 self._compiled_engines[key] = f"the compiler does not support {error}"
             except Exception as error:  # a model can use torch in ways that the compiler does not expect
+                raise_if_out_of_memory(error)
                 self._compiled_engines[key] = f"compiling fails with {_summarize_error(error)}"
         result = self._compiled_engines[key]
         if isinstance(result, str):
@@ -91,14 +94,20 @@ class FastEngines:
         reference = self._reference
         if self._findings.needs_whole_batch is not None:
             return None
-        if sgd.batch not in self._batched_engines:
+        key = sgd.batch, sgd.gpu_slots
+        if key not in self._batched_engines:
             with reproducibly():
                 # Without a batching rule for an operation, vmap warns and loops over the models.
                 warnings.filterwarnings("error", message="There is a performance drop")
-                self._batched_engines[sgd.batch] = try_batched_engine(
-                    self._model, reference.samples, sgd.batch, reference.loss, reference.prepare
+                self._batched_engines[key] = try_batched_engine(
+                    self._model,
+                    reference.samples,
+                    sgd.batch,
+                    reference.loss,
+                    reference.prepare,
+                    gpu_slots=sgd.gpu_slots,
                 )
-        result = self._batched_engines[sgd.batch]
+        result = self._batched_engines[key]
         if result is None or self._findings.is_builtin:
             return result
         candidate = EngineUnderTest(
@@ -121,7 +130,8 @@ class FastEngines:
                 compiled = module_step.CompiledModule(
                     self._model, self._examples[0], prepare, _EVALUATION_BATCH
                 )
-        except Exception:  # Falling back to PyTorch changes only the last digits of the metrics.
+        except Exception as error:  # Falling back to PyTorch changes only the last digits of the metrics.
+            raise_if_out_of_memory(error)
             return None
         reference = Reference(self._model, self._reference.samples, self._reference.loss, prepare)
         size = _EXAMPLE_COUNT if self._findings.is_builtin else batch
@@ -144,13 +154,15 @@ class FastEngines:
         return None
 
     def _run_cached(self, key: Hashable, trial: Callable[[], str | None]) -> str | None:
-        trials, key = _trials.setdefault(self._findings, {}), (key, self._model.shapes, self._model.device)
+        trials = _trials.setdefault(self._findings, {})
+        key = key, self._model.shapes
         if key not in trials:
             breakpoints = count_breakpoints()
             try:
                 with reproducibly():
                     trials[key] = trial()
             except Exception as error:  # If the model itself is at fault, the eager engine reports it.
+                raise_if_out_of_memory(error)
                 trials[key] = f"the trial fails with {_summarize_error(error)}"
             if count_breakpoints() > breakpoints:  # It may be reached only with this batch size.
                 trials[key] = "a breakpoint in the code would be missed"
@@ -205,5 +217,10 @@ def _batched_step(
     weights[..., :size] = 1 / size
     sgd = Sgd(settings["lr"], batch_size, settings["momentum"], settings["weight_decay"])
     without_gradient = sgd.momentum * state[0] + sgd.weight_decay * x
-    (loss,) = engine.train(x[None], state, (inputs, targets, weights), sgd)
-    return loss, (state[0] - without_gradient).astype(np.float32)
+    models = np.stack([x] * slots)
+    velocities = np.repeat(state, slots, axis=0)
+    losses = engine.train(models, velocities, (inputs, targets, weights), sgd)
+    # The last slot is compared, because vmap computes some operations correctly only for the first model.
+    x[:] = models[-1]
+    state[0] = velocities[-1]
+    return losses[-1], (state[0] - without_gradient).astype(np.float32)

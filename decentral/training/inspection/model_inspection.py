@@ -23,7 +23,7 @@ import torch
 
 from decentral import AnyArray
 from decentral.breakpoints import count_breakpoints
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, raise_if_out_of_memory
 from decentral.training.flat_model import FlatModel, ModuleBuilder, UserCode, flatten, named_tensors
 from decentral.training.inspection.buffers import Observation, derived_from_weights
 from decentral.training.inspection.findings import Findings
@@ -214,7 +214,8 @@ def _is_per_sample(module: torch.nn.Module, steps: Steps) -> bool:
         return is_close(
             torch.cat([steps.outputs(module, part) for part in np.split(indices, [1, 4])]), expected
         )
-    except Exception:  # the model may need more than one sample
+    except Exception as error:  # the model may need more than one sample
+        raise_if_out_of_memory(error)
         return False
 
 

@@ -26,6 +26,7 @@ import torch
 
 from decentral.installed import is_installed, is_own_file
 from decentral.training.inspection.tracing import Storage, storage_of
+from decentral.training.mixed_devices import OnInputDevice
 from decentral.training.user_generators import (
     Generator,
     get_state,
@@ -351,6 +352,8 @@ class Snapshot:
             self._explore_function(value)
         elif value_type in (MethodType, BuiltinMethodType):
             self._follow(path, getattr(value, "__func__", None), value.__self__)
+        elif value_type is OnInputDevice:
+            self._explore(path, value.function)
         elif value_type is partial:
             self._follow(path, value.func, value.args, value.keywords)
         elif value_type in (staticmethod, classmethod, property):

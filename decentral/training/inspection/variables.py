@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 
 from decentral import FloatArray
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, raise_if_out_of_memory
 from decentral.training.flat_model import (
     USE_A_BUFFER,
     FlatModel,
@@ -166,7 +166,8 @@ def _try_run(replay: Replay, count: int, *hooks: Hook) -> list[Any] | None:
     """
     try:
         return replay.run(count, *hooks)[0]
-    except Exception:
+    except Exception as error:
+        raise_if_out_of_memory(error)
         return None
 
 

@@ -1,0 +1,51 @@
+"""Set up a GPU for reproducible training, and explain what to do when its memory runs out."""
+
+# torch is imported lazily: the import takes a second, and validating an experiment does not need it.
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from decentral.errors import RunFailed
+
+
+def list_gpus() -> list[str]:
+    """Return the GPUs, or GPU slices (MIG), that CUDA shows to this process. This starts CUDA."""
+    import torch
+
+    if not torch.cuda.is_available():
+        return []
+    # Before CUDA has started, torch asks NVIDIA's management library, which does not count GPU slices.
+    torch.cuda.init()  # type: ignore[no-untyped-call]
+    return [f"cuda:{index}" for index in range(torch.cuda.device_count())]
+
+
+def start_gpu(device: str) -> None:
+    """Make ``device`` the current GPU of this process, and select torch's deterministic kernels."""
+    import torch
+
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # Reproducible matrix products need this.
+    torch.use_deterministic_algorithms(mode=True, warn_only=True)
+    torch.backends.cudnn.benchmark = False  # The fastest kernel depends on the load of the GPU.
+    torch.backends.cudnn.allow_tf32 = False  # TF32 would round to a 10-bit mantissa.
+    torch.cuda.device(device).__enter__()  # type: ignore[no-untyped-call]
+    with explain_gpu_memory("at the start", "wait until other programs have released it"):
+        torch.zeros(1, device=device)  # Creates the device's RNG, which must exist before it is seeded.
+
+
+@contextmanager
+def explain_gpu_memory(when: str, advice: str) -> Iterator[None]:
+    """Raise ``RunFailed`` with the ``advice`` if the block runs out of GPU memory.
+
+    There is no retry with smaller sizes, because the results would then depend on the free memory.
+    """
+    import torch
+
+    try:
+        yield
+    except torch.cuda.OutOfMemoryError as error:
+        raise RunFailed(
+            f"the GPU ran out of memory {when}; {advice}, or choose another GPU with train.device. {error}"
+        ) from error

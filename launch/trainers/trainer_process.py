@@ -1,0 +1,86 @@
+"""The main loop of a trainer, a process that trains and evaluates the nodes' models on one device."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+
+from decentral.launch import protocol
+from decentral.launch.experiment.pickling import deserialize
+from decentral.launch.process.failure import format_with_traceback
+from decentral.launch.process.lifecycle import prefer_long_slices, redirect_output
+from decentral.launch.protocol import AddJob, ErrorReport, RemoveJob, TrainBatch, TrainerReply
+from decentral.launch.trainers.fingerprint import check_same_task
+from decentral.launch.trainers.local import load_learning
+from decentral.launch.trainers.server import Trainer, train_learners
+from decentral.training.interfaces import LoadedTask
+from decentral.transport.channels import Channel
+
+
+def run_trainer(
+    device: str,
+    jobs: dict[int, AddJob],
+    trainers: dict[int, Trainer],
+    tasks: dict[str, LoadedTask],
+    pool: Channel[protocol.ToTrainer, protocol.FromTrainer],
+) -> None:
+    """Handle the training and evaluation requests that arrive from the trainer pool.
+
+    A job is loaded at its first request, so that the node gets any error, such as an unusable GPU.
+
+    Args:
+        device: the device on which this process computes.
+        jobs: the pool's current jobs by number. The pool announces later changes.
+        trainers: the objects that handle the requests of these jobs, as far as this process inherits them.
+        tasks: the cache of loaded tasks.
+        pool: the channel to the pool.
+    """
+
+    def get_trainer(job: int) -> Trainer:
+        if job not in trainers:
+            trainers[job] = _load_job(jobs[job], device, tasks)
+        return trainers[job]
+
+    def remove_job(job: int) -> None:
+        trainers.pop(job, None)
+        if job in jobs:
+            os.close(jobs.pop(job).file)
+
+    prefer_long_slices()
+    logging_job = None
+    while True:
+        match message := pool.receive():
+            case RemoveJob(job):
+                remove_job(job)
+            case AddJob(data):
+                remove_job(data.job)
+                jobs[data.job] = message
+            case _:
+                job = message.requests[0].job if isinstance(message, TrainBatch) else message.job
+                if logging_job != job:
+                    redirect_output(jobs[job].log)
+                    logging_job = job
+                reply = _answer(message, get_trainer)
+                sys.stdout.flush()
+                pool.send(reply)
+
+
+def _load_job(message: AddJob, device: str, tasks: dict[str, LoadedTask]) -> Trainer:
+    training = deserialize(message.job.training, message.job.files)
+    learning = load_learning(training, tasks, message.scores, device)
+    if message.fingerprint is not None:
+        check_same_task(learning, message.fingerprint)
+    return Trainer(learning.on_device(tasks), message.file, message.state)
+
+
+def _answer(
+    message: protocol.Request | TrainBatch, get_trainer: Callable[[int], Trainer]
+) -> protocol.FromTrainer:
+    try:
+        if not isinstance(message, TrainBatch):
+            return get_trainer(message.job).handle(message)
+        prepared = [get_trainer(request.job).prepare(request) for request in message.requests]
+        return TrainerReply(tuple(train_learners(prepared, message.requests[0].steps)))
+    except BaseException as error:  # the user's model may raise anything
+        return ErrorReport(format_with_traceback(error))
