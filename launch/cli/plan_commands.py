@@ -19,6 +19,7 @@ from decentral.launch.cli.output import handle_errors, print_table
 
 if TYPE_CHECKING:
     from decentral.launch.experiment.schema import Experiment
+    from decentral.launch.hosts.gpu_check import GpuResult
     from decentral.launch.hosts.hosts import Hosts
     from decentral.launch.plan.study import Study
 
@@ -155,7 +156,8 @@ def doctor(
     """Check whether an experiment can run on this machine or on your hosts.
 
     Without hosts, this command also runs a tiny experiment, and compares it with the reference results. It
-    does not change anything on this machine or on the hosts.
+    trains a few steps on each GPU, and compares them with the CPU. On hosts, it does so if the experiment
+    uses GPUs. It does not change anything on this machine or on the hosts.
     """
     hosts = load_chosen_hosts(context)
     study = load_study(context.params)
@@ -164,7 +166,10 @@ def doctor(
     else:
         _examine_hosts(study, hosts, send_data=send_data, all_pairs=all_pairs, write_network=write_network)
     if hosts is None:
+        from decentral.launch.hosts.gpu_check import check_gpus
+
         _check_reference_results()
+        _show_gpus(study, {"localhost": check_gpus()})
     where = "this machine" if hosts is None else f"these {len(hosts.hosts)} hosts"
     typer.echo(f"all checks passed: {study.experiment.name} can run on {where}")
 
@@ -192,6 +197,19 @@ def _check_reference_results() -> None:
     typer.echo("\n".join(reference_run.explain_results(run)))
 
 
+def _show_gpus(study: Study, results: Mapping[str, Sequence[GpuResult] | None]) -> None:
+    """Print the ``results`` of each host's GPUs. Raise ``PreflightError`` if ``study`` cannot use them."""
+    from decentral.launch.hosts.gpu_check import GPUS_HEADER, find_gpu_problems, gpu_rows
+
+    checked = {host: gpus for host, gpus in results.items() if gpus is not None}
+    if rows := gpu_rows(checked):
+        print_table(GPUS_HEADER, rows)
+    if unchecked := ", ".join(sorted(results.keys() - checked.keys())):
+        typer.echo(f"the GPUs of {unchecked} can be checked after a run has copied the software there")
+    if problems := [*find_gpu_problems(checked, {job.arm.train.device for job in study.jobs})]:
+        raise PreflightError("\n".join([f"{study.experiment.name} cannot train on these GPUs:", *problems]))
+
+
 def _examine_hosts(
     study: Study, chosen: Hosts | None, *, send_data: bool, all_pairs: bool, write_network: Path | None
 ) -> None:
@@ -217,11 +235,13 @@ def _examine_hosts(
     software = Software(
         find_user_modules(run.arm for run in study.jobs), data_source=data_folder() if send_data else None
     )
+    with_gpus = chosen is not None and any(job.arm.train.device != "cpu" for job in study.jobs)
     findings = doctor.examine(
         hosts,
         software,
         all_pairs=all_pairs,
         full_network=write_network is not None,
+        with_gpus=with_gpus,
         report_progress=partial(typer.echo, err=True),
     )
     print_table(doctor.HOSTS_HEADER, doctor.host_rows(findings, hosts, software))
@@ -243,6 +263,8 @@ def _examine_hosts(
     if problems:
         count = f"{len(problems)} problem{'s' * (len(problems) != 1)}"
         raise PreflightError("\n".join([f"{name} cannot run on these hosts: {count}", *problems]))
+    if with_gpus:
+        _show_gpus(study, {host: report.gpus for host, report in sorted(findings.reports.items())})
     _show_hosts(
         study,
         hosts,

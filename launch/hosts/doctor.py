@@ -17,6 +17,7 @@ from decentral.compiler.cpu_support import unsupported_cpu_reason
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.deploy import CODE, MAX_PARALLEL_HOSTS, PACKAGES, DeploymentPlan, plan_host
+from decentral.launch.hosts.gpu_check import GpuResult
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.remote import ProbeConnection, Unreachable, connect_probes
 from decentral.launch.hosts.requirements import check_facts, format_bytes
@@ -29,6 +30,8 @@ ALL_HOSTS_MIN_S, ALL_HOSTS_MIN_ROUND_TRIPS = 2.0, 40
 """The minimum duration of a measurement between one host and all others, in seconds and in round trips."""
 TRIES = 2
 """How often each measurement is made if the results are to be saved as a network file."""
+GPU_CHECK_LIMIT_S = 600.0
+"""The time limit for the check of one host's GPUs. Importing torch from a network disk can take minutes."""
 MAX_CLOCK_SKEW_S = 1.0
 """Clock offsets below this limit are not reported."""
 HOSTS_HEADER = (
@@ -53,6 +56,8 @@ class HostReport:
     plan: DeploymentPlan
     clock_offset_s: tuple[float, float] = (0.0, 0.0)
     """How far the host's clock is ahead of the launcher's, and the uncertainty of that offset."""
+    gpus: Sequence[GpuResult] | None = None
+    """The result of a short training on each GPU, or None if the GPUs were not checked."""
 
 
 @dataclass(frozen=True)
@@ -76,6 +81,7 @@ def examine(
     *,
     all_pairs: bool,
     full_network: bool = False,
+    with_gpus: bool = False,
     report_progress: Callable[[str], None],
 ) -> Findings:
     """Inspect all ``hosts`` and measure the network between those that answer.
@@ -88,6 +94,7 @@ def examine(
         all_pairs: measure every pair of hosts instead of a few (see ``choose_pairs``).
         full_network: measure enough to save the network to a file for emulation. This covers every pair and
             each host's total bandwidth, repeats each measurement, and has no time limit.
+        with_gpus: check the GPUs of the hosts that already have the code and the packages.
         report_progress: called with a message before each slow step.
     """
     report_progress(f"checking {len(hosts.hosts)} hosts")
@@ -106,12 +113,13 @@ def examine(
                 request_time_s = time.time()
                 listener = connection.ask("listen", token=token, **hosts.listen_request(host))
                 one_way_s = (time.time() - request_time_s) / 2
+                plan = plan_host(hosts.kind, host, facts, software)
+                gpus = _check_gpus(connection, plan) if with_gpus else None
             except Unreachable as reason:
                 unreachable[host.name] = str(reason)
                 return
-            plan = plan_host(hosts.kind, host, facts, software)
             clock_offset_s = listener["unix_s"] - request_time_s - one_way_s, one_way_s
-            reports[host.name] = HostReport({**facts, **listener}, plan, clock_offset_s)
+            reports[host.name] = HostReport({**facts, **listener}, plan, clock_offset_s, gpus)
 
         list(pool.map(inspect_host, hosts.hosts))
         names = [host.name for host in hosts.hosts if host.name in reports]
@@ -141,6 +149,17 @@ def examine(
                             [measure(route, for_s=duration_s) for _ in range(TRIES)]
                         )
     return Findings(reports, unreachable, measurements)
+
+
+def _check_gpus(connection: ProbeConnection, plan: DeploymentPlan) -> list[GpuResult] | None:
+    """Train a few steps on each GPU of a host. Return None if the host lacks the software for that."""
+    if plan.problems or plan.pip or CODE in plan.copies or PACKAGES in plan.copies:
+        return None
+    environment = plan.paths.environment
+    if plan.host.visible_gpus is not None:
+        environment["CUDA_VISIBLE_DEVICES"] = plan.host.visible_gpus
+    answer = connection.ask("check_gpus", GPU_CHECK_LIMIT_S, code=plan.paths.code, environment=environment)
+    return [GpuResult(*gpu) for gpu in answer["gpus"]]
 
 
 def _best_attempt(attempts: Sequence[dict[str, Any]]) -> dict[str, Any]:

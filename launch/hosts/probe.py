@@ -859,6 +859,26 @@ def _run_command(command: list[str], extra_environment: Mapping[str, str] | None
     return "\n".join(last_lines) or f"exit code {result.returncode}" if result.returncode else None
 
 
+def check_gpus(request: dict[str, Any]) -> dict[str, Any]:
+    """Run ``gpu_check.py`` from the folder ``code``, and return its ``gpus``."""
+    program = (
+        "import json, sys; sys.path.insert(0, sys.argv[1]); import decentral; del sys.path[0]; "
+        "from decentral.launch.hosts.gpu_check import check_gpus; print(json.dumps(check_gpus()))"
+    )
+    search = request["environment"]["PYTHONPATH"], *sys.path  # the search path that the agent would have
+    result = subprocess.run(
+        [sys.executable, "-P", "-c", program, request["code"]],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        env={**os.environ, **request["environment"], "PYTHONPATH": os.pathsep.join(filter(None, search))},
+        check=False,
+    )
+    if result.returncode:
+        last_line = result.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        return {"failed": "the check of the GPUs", "said": last_line or f"exit code {result.returncode}"}
+    return {"gpus": json.loads(result.stdout.splitlines()[-1])}
+
+
 # -- the network between hosts
 
 _BLOCK_HEADER = struct.Struct("!Q")
@@ -1057,6 +1077,7 @@ def main() -> None:
             receive,
             precompile,
             install,
+            check_gpus,
             listen,
             measure,
             become,
