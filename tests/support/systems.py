@@ -27,6 +27,7 @@ LINUX_PATHS = (
     "differential/test_executors.py",
     "e2e/test_installed.py",
     "e2e/test_regression.py",
+    "gpu",
     "integration",
     "lab",
     "unit/launch/agent",

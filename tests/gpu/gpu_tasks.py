@@ -1,0 +1,86 @@
+"""Custom tasks as users write them, with constants on the CPU or on the GPU."""
+
+import time
+
+import numpy as np
+import torch
+from torch import nn
+
+from decentral import task
+
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
+X = np.random.default_rng(0).normal(size=(4096, 8)).astype("float32")
+Y = (X[:, 0] > 0).astype(int)
+DATA = {"train": (X[:48], Y[:48]), "test": (X[48:80], Y[48:80])}
+MEAN = torch.linspace(-0.2, 0.2, 8)
+
+
+def batch_norm():
+    return nn.Sequential(
+        nn.Linear(8, 8, bias=False), nn.BatchNorm1d(8), nn.GELU(), nn.Dropout(0.2), nn.Linear(8, 2)
+    )
+
+
+def small():
+    return nn.Sequential(nn.Linear(8, 7), nn.Sigmoid(), nn.Linear(7, 2))
+
+
+def wide():
+    """Return a model whose layers have 131 kB of outputs per sample."""
+    layers = nn.Unflatten(1, (8, 1)), nn.Upsample(4096), nn.GELU(), nn.AdaptiveAvgPool1d(1)
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(8, 2))
+
+
+def balanced_accuracy(outputs, targets):
+    from sklearn.metrics import recall_score
+
+    return recall_score(targets, outputs.argmax(1), average="macro", zero_division=0)
+
+
+def normalize(inputs):
+    return inputs.clone().sub_(MEAN) / torch.tensor([0.5, 2.0] * 4)
+
+
+def wait_on_gpu(inputs):
+    """Take 50 ms per step on a GPU, but no CPU time."""
+    time.sleep(0.05 * inputs.is_cuda)
+    return inputs
+
+
+def weighted_on_device(outputs, targets):
+    return nn.functional.cross_entropy(outputs, targets, torch.tensor([1.0, 3.0], device=DEVICE))
+
+
+class Signum(torch.optim.Optimizer):
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                average = self.state[parameter].setdefault("average", torch.zeros_like(parameter))
+                parameter.sub_(average.lerp_(parameter.grad, 0.1).tanh(), alpha=group["lr"])
+
+
+BATCH_NORM = task(model=batch_norm, **DATA)
+SMALL = task(model=small, **DATA)
+WEIGHTED = task(model=batch_norm, loss=nn.CrossEntropyLoss(weight=torch.tensor([1.0, 3.0])), **DATA)
+NORMALIZED = task(model=small, prepare=normalize, **DATA)
+NOISY = task(model=small, augment=lambda inputs: inputs + 0.1 * torch.randn(inputs.shape), **DATA)
+SKLEARN = task(model=small, metrics={"acc": balanced_accuracy}, higher_is_better=True, **DATA)
+ON_DEVICE = task(
+    model=lambda: batch_norm().to(DEVICE), loss=weighted_on_device, prepare=lambda x: x.to(DEVICE), **DATA
+)
+TOKENS = np.abs(2 * X[:48]).astype(int) % 4
+PADDED = task(
+    model=lambda: nn.Sequential(nn.Embedding(4, 2, padding_idx=0), nn.Flatten(), nn.Linear(16, 2)),
+    train=(TOKENS, Y[:48]),
+    test=(TOKENS, Y[:48]),
+)
+BACKBONE = nn.Linear(8, 8, bias=False).requires_grad_(False)
+BACKBONE.weight.copy_(torch.from_numpy(X[:8]))
+SHARED_BACKBONE = task(model=lambda: nn.Sequential(BACKBONE, nn.Tanh(), nn.Linear(8, 2)), **DATA)
+WIDE = task(model=wide, train=(X, Y), test=(X[:1024], Y[:1024]))
+WAITING = task(model=batch_norm, prepare=wait_on_gpu, **DATA)
+UNSEEDED = task(model=small, train=(np.random.default_rng().permutation(X[:48]), Y[:48]), test=DATA["test"])

@@ -1,0 +1,147 @@
+"""How jobs use a machine's GPUs: CPU jobs, several GPUs, limited memory, hosts and ``doctor``."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import sys
+
+import numpy as np
+import pytest
+
+from tests.gpu.machine import COMMON, SOURCES, Machine, read_jobs
+from tests.support.folder_hosts import SSH
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+ON_GPU = {"train.device": "cuda"}
+ADAM = {"data.name": "gpu_tasks:BATCH_NORM", "train.optimizer": {"name": "Adam", "eps": 1e-3}}
+
+
+def test_the_test_gpu_computes_and_refuses_like_cuda(machine: Machine) -> None:
+    machine.run_python("-P", SOURCES / "check_device.py")
+
+
+def test_cpu_jobs_keep_their_bits_and_do_not_start_cuda(machine: Machine) -> None:
+    machine.write({"custom": ADAM, "digits": {"train.optimizer": "Adam"}})
+    expected = read_jobs(machine.run("inline", STRICT_GPU="0"))
+    for executor in ("inline", "processes"):
+        for name, job in read_jobs(machine.run(executor)).items():
+            assert job.bits == expected[name].bits
+    assert not [*machine.counts.iterdir()]
+
+
+@pytest.mark.parametrize("executor", ["inline", "processes"])
+def test_arms_of_one_run_use_their_own_devices(machine: Machine, executor: str) -> None:
+    measured = {"data.name": "gpu_tasks:WAITING", "compute.time_per_round": "measured"}
+    arms = {
+        "second": ADAM | {"train.device": "cuda:1"},
+        "cpu": ADAM,
+        "numpy": {"data.name": "quadratic", "train.device": "auto"},
+        "measured": measured | {"train.device": "auto", "run.max_rounds": 1},
+    }
+    machine.write(arms)
+    run = machine.run(executor)
+    jobs = read_jobs(run)
+    assert jobs["second"].entry["devices"] == {"localhost": "cuda:1"}
+    assert jobs["numpy"].entry["devices"] == {"localhost": "cpu"}
+    np.testing.assert_allclose(jobs["second"].models, jobs["cpu"].models, atol=1e-5)
+    log = run / jobs["measured"].entry["folder"] / "nodes/000.jsonl"
+    (first_round,) = [
+        each for each in map(json.loads, log.read_text().splitlines()) if each["event"] == "round"
+    ]
+    assert first_round["time_s"] >= 2 * 0.05  # Each of the two steps waits for the GPU.
+
+
+@pytest.mark.exhaustive
+def test_real_time_arm_runs_beside_a_gpu_arm(machine: Machine) -> None:
+    machine.write({"wall": ADAM | {"run.clock": "wall"}, "gpu": ADAM | ON_GPU})
+    jobs = read_jobs(machine.run("processes"))
+    np.testing.assert_allclose(jobs["wall"].models, jobs["gpu"].models, atol=1e-5)
+
+
+def test_hidden_gpu_is_refused(machine: Machine) -> None:
+    machine.write({"second": {"train.device": "cuda:1"}})
+    output = machine.fail("inline", exit_code=3, CUDA_VISIBLE_DEVICES="1")
+    assert "has 1 GPU" in output
+    assert 'CUDA_VISIBLE_DEVICES="1"' in output
+
+
+def test_results_do_not_depend_on_the_gpu_or_its_free_memory(machine: Machine) -> None:
+    machine.write({"one": ON_GPU, "two": ON_GPU})
+    ample = read_jobs(machine.run("inline"))
+    assert {job.entry["devices"]["localhost"] for job in ample.values()} == {"cuda:0", "cuda:1"}
+    scarce = read_jobs(machine.run("inline", STRICT_GPU_MB="20", CUDA_VISIBLE_DEVICES="1"))
+    assert {job.entry["devices"]["localhost"] for job in scarce.values()} == {"cuda:0"}
+    assert len({job.bits for job in (*ample.values(), *scarce.values())}) == 1
+
+
+def test_lack_of_memory_names_the_key_to_change(machine: Machine) -> None:
+    arms = {
+        "default": {},
+        "evaluate.batch": {"evaluate.batch": 1024, "train.together": 1},
+        "train.together": {"data.name": "digits", "nodes": 16, "train.batch": 256},
+        "train.batch": {"train.batch": 1024, "train.together": 1},
+    }
+    machine.write(arms, COMMON | ON_GPU | {"data.name": "gpu_tasks:WIDE", "run.max_rounds": 1})
+    machine.fail("processes", STRICT_GPU_MB="200", CUDA_VISIBLE_DEVICES="0")
+    (manifest,) = machine.folder.glob("failed/*/manifest.json")
+    fitting, *failed = json.loads(manifest.read_bytes())["jobs"]
+    assert fitting["state"] == "done"
+    for job in failed:
+        assert "the GPU ran out of memory" in job["cause"]
+        assert job["arm"] in job["cause"].partition(";")[2].partition(",")[0]
+
+
+def test_data_that_differs_between_processes_is_refused(machine: Machine) -> None:
+    machine.write({"unseeded": {"data.name": "gpu_tasks:UNSEEDED", "train.device": "cuda:0"}})
+    assert "seed the random numbers that create its data" in machine.fail("processes")
+
+
+def write_host(machine: Machine) -> None:
+    """Describe a remote host that has three GPUs, of which the hosts file allows two."""
+    folder = machine.folder
+    (folder / "gpu1").mkdir()
+    (folder / "ssh.py").write_text(SSH)
+    machine.variables["DECENTRAL_SSH"] = shlex.join([sys.executable, "-I", f"{folder}/ssh.py", str(folder)])
+    variables = f"PYTHONPATH={machine.variables['PYTHONPATH']}", "STRICT_GPU=3", "CUDA_VISIBLE_DEVICES=0,1,2"
+    python = folder / "python"
+    python.write_text(f'#!/bin/sh\nexec env {shlex.join([*variables, sys.executable])} "$@"\n')
+    python.chmod(0o755)
+    host = f'name = "gpu1"\nbind = "127.0.0.1"\npython = "{python}"\ngpus = [1, 2]\n'
+    (folder / "hosts.toml").write_text(f"[[host]]\n{host}")
+    machine.variables["STRICT_GPU"] = "0"
+
+
+def test_inline_jobs_use_the_gpus_of_a_host(machine: Machine) -> None:
+    write_host(machine)
+    machine.write({"one": ADAM | ON_GPU, "two": ADAM | ON_GPU, "cpu": ADAM})
+    jobs = read_jobs(machine.run("inline", "--hosts", "hosts.toml"))
+    assert [job.entry["devices"]["gpu1"] for job in jobs.values()] == ["cuda:0", "cuda:1", "cpu"]
+    assert jobs["one"].bits == jobs["two"].bits
+    np.testing.assert_allclose(jobs["one"].models, jobs["cpu"].models, atol=1e-5)
+
+
+def test_doctor_compares_each_gpu_with_the_cpu(machine: Machine) -> None:
+    rows = [line for line in machine.call("doctor").splitlines() if "strict test GPU" in line]
+    assert len(rows) == 2
+    assert all("equal up to rounding" in row for row in rows)
+
+
+def test_doctor_reports_the_full_gpus_of_a_host(machine: Machine) -> None:
+    write_host(machine)
+    machine.write({"gpu": ON_GPU})
+    output = machine.call("doctor", "gpu.toml", "--hosts", "hosts.toml", exit_code=3, STRICT_GPU_MB="0")
+    assert "host gpu1: training on cuda:1 fails: the GPU ran out of memory" in output
+    assert "cuda:2" not in output
+
+
+def test_doctor_notices_a_gpu_that_computes_wrongly(machine: Machine) -> None:
+    program = """
+import torch
+from decentral.launch.hosts.gpu_check import check_gpus
+torch.nn.Tanh.forward = lambda self, x: x.tanh() * (1.02 if x.device.index == 1 else 1)
+first, second = check_gpus()
+assert first.problem is None, first
+assert second.problem.startswith("differs by"), second
+"""
+    machine.run_python("-c", program)

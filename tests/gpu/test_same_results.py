@@ -1,0 +1,177 @@
+"""GPU jobs match the CPU up to rounding, and give the same bits with both executors and after a resume."""
+
+from __future__ import annotations
+
+import pickle
+import shutil
+import tomllib
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from tests.differential.zoo.catalog import HANDWRITTEN
+from tests.gpu.machine import COMMON, JobResult, Machine, read_jobs
+from tests.regression.runs import list_checkpoints, read_header, rewind
+from tests.support.image_files import write_mnist, write_reference_files
+from tests.support.paths import ROOT
+from tests.support.small_models import save_image_model, save_text_model
+
+pytestmark = pytest.mark.timeout(1800)
+ADAM = {"name": "Adam", "eps": 1e-3}
+"""With the default eps, Adam turns a rounding error in a gradient near zero into a whole step."""
+
+
+def compare_with_cpu(machine: Machine, arms: dict[str, dict], common: dict = COMMON) -> dict[str, JobResult]:
+    """Run the ``arms`` without a GPU and in four ways with GPUs, and return the last results."""
+    machine.write(arms, common)
+    on_cpu = read_jobs(machine.run("inline", STRICT_GPU="0"))
+    results = []
+    for executor in ("inline", "processes"):
+        run = machine.run(executor, "--set", "train.device=cuda", "--set", "checkpoint.every=1")
+        results.append(read_jobs(run))
+        folders = {name: run / job.entry["folder"] for name, job in results[-1].items()}
+        # With a process per node, a short job can end before the launcher has asked for a checkpoint.
+        saved = {name: read_header(folder) for name, folder in folders.items() if list_checkpoints(folder)}
+        print(executor, "resumes", len(saved), "of", len(arms))
+        assert saved
+        rewind(run, saved)
+        machine.call("resume", run, "--no-report")
+        assert saved == {name: read_header(folders[name]) for name in saved}, "a job was restarted"
+        results.append(read_jobs(run))
+    for name, expected in on_cpu.items():
+        actual = results[0][name]
+        assert np.isfinite(expected.models).all(), name
+        np.testing.assert_allclose(actual.models, expected.models, rtol=1e-4, atol=1e-5, err_msg=name)
+        np.testing.assert_allclose(actual.losses, expected.losses, rtol=1e-4, atol=1e-5, err_msg=name)
+        for other in results:
+            assert other[name].entry["devices"]["localhost"].startswith("cuda:"), name
+            assert other[name].bits == actual.bits, name
+            assert other[name].entry["training"] == actual.entry["training"], name
+    return results[-1]
+
+
+def custom(task: str, **train) -> dict:
+    return {"data.name": f"gpu_tasks:{task}"} | {f"train.{key}": value for key, value in train.items()}
+
+
+@pytest.mark.slow
+def test_optimizers_and_custom_tasks(machine: Machine) -> None:
+    arms = {
+        "digits": {"train.momentum": 0.9},
+        "three together": custom("SMALL", momentum=0.9, together=3),
+        "alone": custom("SMALL", together=1),
+        "Adam": custom("BATCH_NORM", optimizer=ADAM, schedule={"name": "StepLR", "step_size": 4}),
+        "own optimizer": custom("BATCH_NORM", optimizer="gpu_tasks:Signum"),
+    }
+    arms |= {
+        name: custom(name) for name in ("WEIGHTED", "NORMALIZED", "NOISY", "SKLEARN", "ON_DEVICE", "PADDED")
+    }
+    jobs = compare_with_cpu(machine, arms)
+    expected = {
+        "digits": ("batched", 4, 512),
+        "three together": ("batched", 3, 256),
+        "NORMALIZED": ("batched", 4, 256),
+        "alone": ("eager", 1, 256),
+        "Adam": ("eager", 1, 256),
+    }
+    for name, (engine, together, batch) in expected.items():
+        entry = jobs[name].entry
+        assert entry["engine"] == engine
+        assert entry["training"]["localhost"] == {
+            "engine": engine,
+            "together": together,
+            "evaluation_batch": batch,
+        }
+
+
+@pytest.mark.exhaustive
+def test_other_features(machine: Machine) -> None:
+    arms = {
+        "fused": custom("BATCH_NORM", optimizer=ADAM | {"fused": True}),
+        "shared backbone": custom("SHARED_BACKBONE"),
+        "shared backbone again": custom("SHARED_BACKBONE", batch=3) | {"run.init": "independent"},
+        "shared backbone, eager": custom("SHARED_BACKBONE", together=1),
+        "ASGD": custom("SMALL", optimizer="ASGD", clip_norm=1.0),
+        "exchange": custom("BATCH_NORM", optimizer=ADAM, optimizer_state="exchange"),
+        "recompute": custom("BATCH_NORM") | {"data.buffers": "recompute"},
+        "rate per node": custom("SMALL", lr=[0.1, 0.2, 0.1, 0.3]),
+        "privacy": {"privacy": {"every": 2, "noise": 0.01, "clip_norm": 0.5, "delta": 1e-3}},
+        "backdoor": {"adversaries": {"count": 1, "attack": "backdoor"}},
+    }
+    arms = {name: settings | {"topology": "ring"} for name, settings in arms.items()}
+    arms |= {name: custom("SMALL") | {"algorithm": name} for name in ("fedavg", "centralized")}
+    compare_with_cpu(machine, arms, {key: value for key, value in COMMON.items() if key != "topology"})
+
+
+def write_cifar(folder: Path, files: list[str], key: bytes) -> None:
+    folder.mkdir(parents=True)
+    rng = np.random.default_rng(0)
+    for name in files:
+        batch = {b"data": rng.integers(0, 256, (8, 3072), dtype=np.uint8), key: [*range(8)]}
+        (folder / name).write_bytes(pickle.dumps(batch, protocol=2))
+
+
+@pytest.mark.exhaustive
+def test_built_in_tasks(machine: Machine, data_folder: Path) -> None:
+    for package in ("transformers", "peft"):
+        pytest.importorskip(package, reason=f"{package} is not installed")
+    data = machine.folder / "data"
+    machine.variables |= {"DECENTRAL_DATA": str(data), "DECENTRAL_CACHE": str(machine.folder / "cache")}
+    batches = [f"data_batch_{number}" for number in range(1, 6)]
+    write_cifar(data / "cifar-10-batches-py", [*batches, "test_batch"], b"labels")
+    write_cifar(data / "cifar-100-python", ["train", "test"], b"fine_labels")
+    write_mnist(data / "mnist")
+    write_mnist(data / "fashion_mnist", seed=1)
+    write_reference_files(data)
+    (data / "shakespeare/plays").mkdir(parents=True)
+    play = (data_folder / "shakespeare/plays/hamlet.txt").read_bytes()
+    (data / "shakespeare/plays/hamlet.txt").write_bytes(play[:12_000])
+    arms = {name: {"data.verify": False} for name in ("cifar10", "cifar100", "mnist", "fashion_mnist")}
+    arms |= {
+        "femnist": {},
+        "celeba": {"train.lr": 1e-5},
+        "shakespeare": {"data.min_role_characters": 1000},
+        "pretrained_images": {"data.model": save_image_model(data / "images"), "data.pixels": 28},
+        "pretrained_text": {
+            "data.model": save_text_model(data / "text"),
+            "data.tokens": 16,
+            "data.test_rows": 8,
+        },
+    }
+    arms = {name: {"data.name": name, "data.partition": "iid", **more} for name, more in arms.items()}
+    compare_with_cpu(machine, arms, COMMON | {"train.lr": 0.002})
+
+
+@pytest.mark.exhaustive
+def test_examples(machine: Machine) -> None:
+    arms = {}
+    for file in sorted(ROOT.glob("examples/*/experiment.toml")):
+        shutil.copy(file.with_name(f"{file.parent.name}.py"), machine.folder)
+        experiment = tomllib.loads(file.read_text())
+        settings = experiment | experiment["arm"][0]
+        kept = "nodes", "algorithm", "topology", "fragments"
+        arms[file.parent.name] = {key: settings[key] for key in kept if key in settings}
+    assert len(arms) >= 7
+    common = {key: value for key, value in COMMON.items() if key not in ("algorithm", "topology")}
+    compare_with_cpu(machine, arms, common | {"train.lr": 0.002})
+
+
+NOT_ON_THE_TEST_GPU = {
+    "packed_gru": "the test GPU has no GRU",
+    "embedding_sparse": "the test GPU has no sparse tensors",
+    "buffer_updated_through_numpy": "numpy cannot change a tensor on a GPU",
+    "gradient_hook": "its hook uses a CPU tensor, which fails in plain PyTorch too",
+}
+ZOO = [name for name, case in HANDWRITTEN.items() if not case.built_in and name not in NOT_ON_THE_TEST_GPU]
+
+
+@pytest.mark.exhaustive
+def test_models_of_the_differential_suite(machine: Machine) -> None:
+    shutil.copy(ROOT / "tests/differential/entry/zoo_tasks.py", machine.folder)
+    arms = {}
+    for name in ZOO:
+        case = HANDWRITTEN[name]
+        data = {"name": f"zoo_tasks:{name}", "buffers": case.buffers, "partition": "iid"}
+        arms[name] = {"data": data, "train": case.settings}
+    compare_with_cpu(machine, arms)
