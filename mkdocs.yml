@@ -38,6 +38,7 @@ nav:
       - python.md
       - trackers.md
       - running.md
+      - gpu.md
       - hosts.md
       - slurm.md
       - from-decentralizepy.md
