@@ -389,3 +389,20 @@ def test_ci_runs_both_tiers_and_fails_if_either_fails(checkout: Checkout, failin
     assert code == int(failing is not None)
     calls = [line for line in output.splitlines() if not line.startswith("==")]
     assert calls == [".ci/quick", "tests/run.sh --slow"]
+
+
+@pytest.mark.linux
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
+@pytest.mark.skipif(os.geteuid() == 0, reason="as root, the script would create an account on this machine")
+def test_ci_runs_the_quick_tests_in_a_group_writable_clone(checkout: Checkout) -> None:
+    git = ["git", "-C", str(checkout.root), "-c", "user.name=test", "-c", "user.email=test@example.org"]
+    for arguments in (["init"], ["add", "."], ["commit", "--no-gpg-sign", "--message", "Add the scripts"]):
+        subprocess.run([*git, *arguments], check=True, capture_output=True)
+    (checkout.root / CHECK).write_text('#!/bin/sh\numask\nstat -c %a "$0"\nrealpath "$0"\nexit 7\n')
+    result = subprocess.run(
+        [checkout.root / ".ci/quick"], umask=0o077, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 7, result.stderr
+    umask, mode, script = result.stdout.splitlines()
+    assert (umask, mode) == ("0002", "775")
+    assert not Path(script).exists(), "the clone must be removed"

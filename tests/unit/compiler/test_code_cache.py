@@ -69,7 +69,8 @@ def test_other_files_in_the_cache_folder_are_left_alone(entry: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "change", ["writable", "cut", "zeros", "link", "pipe", pytest.param("owner", marks=needs_root)]
+    "change",
+    ["writable", "cut", "zeros", "link", "pipe", pytest.param("owner", marks=[needs_root, pytest.mark.slow])],
 )
 def test_a_bad_entry_is_compiled_again_and_replaced(entry: Path, change: str) -> None:
     content = entry.read_bytes()
@@ -95,7 +96,11 @@ def test_an_unreadable_entry_is_compiled_again(entry: Path) -> None:
 
 @pytest.mark.parametrize(
     ("level", "change"),
-    [(1, "writable"), pytest.param(0, "owner", marks=needs_root), pytest.param(1, "owner", marks=needs_root)],
+    [
+        (1, "writable"),
+        pytest.param(0, "owner", marks=[needs_root, pytest.mark.slow]),
+        pytest.param(1, "owner", marks=[needs_root, pytest.mark.slow]),
+    ],
 )
 def test_a_folder_that_others_can_change_is_not_used(entry: Path, level: int, change: str) -> None:
     unsafe, content = entry.parents[level], entry.read_bytes()

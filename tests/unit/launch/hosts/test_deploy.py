@@ -377,6 +377,7 @@ class TestTrust:
         with pytest.raises(PreflightError, match=r"^host h1: other users could change .*mode 0777"):
             lab.deploy(host)
 
+    @pytest.mark.slow
     def test_paths_that_other_users_could_modify_are_reported(self, tmp_path: Path) -> None:
         """A world-writable parent folder is trusted if it has the sticky bit. Symlinks are followed."""
         (tmp_path / "mine").mkdir()

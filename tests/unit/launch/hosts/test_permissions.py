@@ -61,6 +61,7 @@ def test_a_file_that_everybody_can_write_is_refused_in_a_project_folder(
 
 @needs_root
 @pytest.mark.parametrize("member", [True, False])
+@pytest.mark.slow
 def test_another_users_files_are_accepted_only_by_members_of_the_group(
     module: Path, monkeypatch: pytest.MonkeyPatch, member: bool
 ) -> None:
