@@ -620,7 +620,8 @@ def _explain_missing_wheels(host_platform: Platform) -> str:
 
 
 def _with_planned_python(plan: DeploymentPlan) -> Host:
-    return plan.host.model_copy(update={"python": plan.paths.python})
+    """Return the host with the Python that was found. The user's own choice may be a wrapper, so it stays."""
+    return plan.host.model_copy(update={"python": plan.host.python or plan.paths.python})
 
 
 def _map_hosts(function: Callable[[Host], T], hosts: Sequence[Host]) -> dict[str, T]:

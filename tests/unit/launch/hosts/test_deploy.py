@@ -453,3 +453,14 @@ def test_project_requirements_are_resolved() -> None:
     assert "torch/bin/torch_shm_manager" in names
     assert not any(name.startswith(("torch/include/", "torch/test/")) for name in names)
     assert packages.package_bytes > 100 << 20
+
+
+@pytest.mark.slow
+def test_wrapper_around_python_is_kept_when_code_is_copied(lab: Lab, tmp_path: Path) -> None:
+    """A wrapper may set variables such as CUDA_VISIBLE_DEVICES."""
+    wrapper = tmp_path / "python"
+    wrapper.write_text(f'#!/bin/sh\necho "$1" >>"$HOME/calls"\nexec "{sys.executable}" "$@"\n')
+    wrapper.chmod(0o755)
+    lab.deploy(lab.host("a", python=str(wrapper)))
+    logins = (lab.path / "a/calls").read_text().split().count("-P")
+    assert logins == 3  # to inspect the host, to copy the code, and to start the agent
