@@ -101,6 +101,7 @@ def _load_frozen_model(
     import torch
 
     options = {"dtype": torch.float32, "output_loading_info": True, "ignore_mismatched_sizes": True}
+    options["use_kernels"] = False  # On a GPU, transformers would otherwise download kernels and run them.
     with _silence_transformers():
         try:
             module, loading_info = auto_class.from_pretrained(folder, **options, **_LOCAL_ONLY, **settings)
