@@ -121,10 +121,12 @@ class FlatModel:
         import torch
 
         self.factory, self.shapes, self.device = module_factory, shapes, device
-        self.module = build_module(module_factory)
-        if device != "cpu" and user_code is not None:
-            _move_shared_tensors(self.module, device)
-        self.module.to(device)
+        if device == "cpu" or user_code is None:
+            self.module = build_module(module_factory).to(device)
+        else:
+            from decentral.training.gpu_module import build_on_gpu
+
+            self.module = build_on_gpu(lambda: build_module(module_factory), device)
         self.module.train()  # pretrained models come in evaluation mode
         tensors, layers = get_checked_tensors(self.module, shapes), dict(self.module.named_modules())
         self._x = torch.from_numpy(aligned_zeros(size_of(shapes))).to(device)
@@ -274,28 +276,6 @@ class FlatModel:
                 slot.tensor.detach_()
             if not _shares_memory(slot.tensor, slot.memory):
                 slot.tensor.data = slot.memory
-
-
-def _move_shared_tensors(module: torch.nn.Module, device: str) -> None:
-    """Move the parameters and buffers of ``module`` to ``device``, together with all their views.
-
-    ``module.to`` would give each tensor its own memory. Tied weights would then silently come apart, and a
-    second reference to a buffer would keep the old values.
-    """
-    import torch
-
-    from decentral.training.inspection.python_state import memory_groups
-
-    own = [*module.buffers(), *(each for each in module.parameters() if each.requires_grad)]
-    own_ids = set(map(id, own))
-    for group in memory_groups(module):
-        if own_ids.isdisjoint(map(id, group)):
-            continue
-        content = group[0].new_empty(0, dtype=torch.uint8).set_(group[0].untyped_storage())
-        storage = content.to(device).untyped_storage()
-        for tensor in group:
-            moved = tensor.new_empty(0, device=device)
-            tensor.data = moved.set_(storage, tensor.storage_offset(), tensor.shape, tensor.stride())
 
 
 def describe_change(variable: Variable) -> str:

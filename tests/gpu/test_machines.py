@@ -127,6 +127,7 @@ def test_doctor_compares_each_gpu_with_the_cpu(machine: Machine) -> None:
     assert all("equal up to rounding" in row for row in rows)
 
 
+@pytest.mark.exhaustive
 def test_doctor_reports_the_full_gpus_of_a_host(machine: Machine) -> None:
     write_host(machine)
     machine.write({"gpu": ON_GPU})

@@ -33,8 +33,8 @@ def compare_with_cpu(machine: Machine, arms: dict[str, dict], common: dict = COM
         folders = {name: run / job.entry["folder"] for name, job in results[-1].items()}
         # With a process per node, a short job can end before the launcher has asked for a checkpoint.
         saved = {name: read_header(folder) for name, folder in folders.items() if list_checkpoints(folder)}
-        print(executor, "resumes", len(saved), "of", len(arms))
         assert saved
+        assert len(saved) == len(arms) or executor == "processes"
         rewind(run, saved)
         machine.call("resume", run, "--no-report")
         assert saved == {name: read_header(folders[name]) for name in saved}, "a job was restarted"
@@ -150,11 +150,11 @@ def test_examples(machine: Machine) -> None:
         shutil.copy(file.with_name(f"{file.parent.name}.py"), machine.folder)
         experiment = tomllib.loads(file.read_text())
         settings = experiment | experiment["arm"][0]
-        kept = "nodes", "algorithm", "topology", "fragments"
+        kept = "nodes", "algorithm", "topology", "fragments", "train", "data", "evaluate", "network"
         arms[file.parent.name] = {key: settings[key] for key in kept if key in settings}
     assert len(arms) >= 7
     common = {key: value for key, value in COMMON.items() if key not in ("algorithm", "topology")}
-    compare_with_cpu(machine, arms, common | {"train.lr": 0.002})
+    compare_with_cpu(machine, arms, common)
 
 
 NOT_ON_THE_TEST_GPU = {
