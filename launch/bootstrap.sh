@@ -74,7 +74,7 @@ call_flock() { "$bootstrap_python" -I -c "from fcntl import *; flock(9, $1)"; }
 # lock: wait until no other process is setting up .venv, and keep the others out until unlock is called.
 lock() {
     local error
-    : >>"$bootstrap_lock" || refuse "cannot write $bootstrap_lock; use a checkout of your own"
+    : >>"$bootstrap_lock" || refuse "cannot write $bootstrap_lock; use a checkout that belongs to you"
     exec 9>>"$bootstrap_lock"
     bootstrap_lock_folder=''
     error=$(call_flock 'LOCK_EX | LOCK_NB' 2>&1) && return

@@ -34,6 +34,7 @@ share = 2
 data = "-data"
 ports = "20000-20999"
 nodes = [3, 0]
+gpus = [2, 3]
 
 [[host]]
 name = "gpu2"
@@ -74,7 +75,7 @@ class TestToml:
             **{"python": "/opt/my python/bin/python3", "cores": 8, "share": 2.0, "data": "-data"},
             **{"folder": "/scratch/$(whoami); 'x' \"y\"", "ports": "20000-20999"},
             "ssh_options": ("-o", "ProxyCommand=nc -X 5 %h %p; echo '$( )'"),
-            **{"nodes": (3, 0), "regions": None, "local": False},
+            **{"nodes": (3, 0), "regions": None, "gpus": (2, 3), "local": False},
         }
         assert (gpu1.target, gpu1.port_range) == ("2001:db8::1", (20000, 20999))
         assert (gpu2.target, gpu2.user, gpu2.ssh_options, gpu2.regions) == ("gpu2", "bob", (), ("Tokyo",))
