@@ -56,6 +56,8 @@ class JobScheduler:
         self._unwritten: list[tuple[Job, Outcome, float]] = []
         """Ended jobs that are not in the manifest yet, each with its outcome and wall-clock duration."""
         self._next_write_s = 0.0
+        self._hardware: dict[str, set[str]] = {}
+        """For each task, the names of the devices that have trained it."""
 
     def run(self, interruption: Interruption) -> Outcome:
         """Run all jobs and return the outcome of the whole run.
@@ -147,6 +149,7 @@ class JobScheduler:
             message = message or "stopped at the target"
         display.job_ended(job.arm.name, job.seed, outcome.state, message)
         self._ended.append((job, outcome))
+        self._warn_about_mixed_hardware(job, outcome)
         if outcome.distrust:
             display.note(f"NOT TRUSTWORTHY: {job.spec.name}: {'; '.join(outcome.distrust)}")
         self._unwritten.append((job, outcome, wall_s))
@@ -154,6 +157,17 @@ class JobScheduler:
             outcome.state == "failed" and not _can_run_other_jobs(outcome, job)
         ):
             self._waiting.clear()
+
+    def _warn_about_mixed_hardware(self, job: Job, outcome: Outcome) -> None:
+        """Warn if the task of ``job`` has been trained on several kinds of devices."""
+        known = self._hardware.setdefault(job.arm.data.name, set())
+        new = {name for setup in outcome.training.values() for name in setup["hardware"]} - known
+        known |= new
+        if new and len(known) > 1:
+            self._display.note(
+                f"WARNING: the nodes train on different devices ({', '.join(sorted(known))}), so a "
+                "repetition may give slightly different results; choose GPUs of one kind (docs/gpu.md)"
+            )
 
     def _update_manifest(self, *, force: bool = False) -> None:
         """Write the outcomes of the ended jobs to the run's manifest.json.

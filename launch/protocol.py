@@ -30,8 +30,8 @@ from decentral.transport.encryption import Endpoint
 
 ArraySpec: TypeAlias = tuple[str, str, tuple[int, ...]]
 """The name, NumPy dtype string and shape of an array."""
-TrainingSetup: TypeAlias = Mapping[str, str | int | None]
-"""A job's ``engine``, the models that train ``together``, and the ``evaluation_batch``."""
+TrainingSetup: TypeAlias = Mapping[str, str | int | list[str] | None]
+"""How a host trains a job: its ``engine``, ``together``, ``evaluation_batch`` and ``hardware``."""
 
 
 class ErrorReport(NamedTuple):

@@ -131,7 +131,7 @@ class FlatModel:
         tensors, layers = get_checked_tensors(self.module, shapes), dict(self.module.named_modules())
         self._x = torch.from_numpy(aligned_zeros(size_of(shapes))).to(device)
         aliased: set[int] = set()
-        if user_code is not None:
+        if user_code is not None or device != "cpu":  # cuDNN keeps the weights of an LSTM in one buffer.
             from decentral.training.inspection import python_state
 
             groups = python_state.memory_groups(self.module)

@@ -4,11 +4,16 @@
 
 from __future__ import annotations
 
+import gc
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from decentral.errors import RunFailed
+
+_OUT_OF_MEMORY = re.compile(r"(CUDA|HIP)( error:)? out of memory|CU\w+_ALLOC(ATION)?_FAILED")
+"""How torch's allocator, the driver, cuBLAS and cuDNN report that a GPU is full."""
 
 
 def list_gpus() -> list[str]:
@@ -30,9 +35,26 @@ def start_gpu(device: str) -> None:
     torch.use_deterministic_algorithms(mode=True, warn_only=True)
     torch.backends.cudnn.benchmark = False  # The fastest kernel depends on the load of the GPU.
     torch.backends.cudnn.allow_tf32 = False  # TF32 would round to a 10-bit mantissa.
-    torch.cuda.device(device).__enter__()  # type: ignore[no-untyped-call]
     with explain_gpu_memory("at the start", "wait until other programs have released it"):
+        torch.cuda.device(device).__enter__()  # type: ignore[no-untyped-call]
         torch.zeros(1, device=device)  # Creates the device's RNG, which must exist before it is seeded.
+
+
+def name_device(device: str) -> str:
+    """Return the product name of a GPU, or ``CPU``."""
+    if device == "cpu":
+        return "CPU"
+    import torch
+
+    return torch.cuda.get_device_name(device)
+
+
+def release_gpu_memory() -> None:
+    """Give the GPU memory that this process no longer uses back to the driver."""
+    import torch
+
+    gc.collect()
+    torch.cuda.empty_cache()
 
 
 @contextmanager
@@ -41,11 +63,11 @@ def explain_gpu_memory(when: str, advice: str) -> Iterator[None]:
 
     There is no retry with smaller sizes, because the results would then depend on the free memory.
     """
-    import torch
-
     try:
         yield
-    except torch.cuda.OutOfMemoryError as error:
+    except RuntimeError as error:
+        if not _OUT_OF_MEMORY.search(str(error)):
+            raise
         raise RunFailed(
             f"the GPU ran out of memory {when}; {advice}, or choose another GPU with train.device. {error}"
         ) from error

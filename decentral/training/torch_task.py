@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
 from math import ceil, nan, prod
@@ -459,12 +459,9 @@ class LoadedTorchTask(TaskOperations):
         import torch
 
         self._rng_scope.restart(0)
-        with torch.no_grad(), self._rng_scope, self._explain_evaluation_memory():
+        when = f"while it evaluated {self.choose_evaluation_batch(self._device)} samples at once"
+        with torch.no_grad(), self._rng_scope, explain_gpu_memory(when, "lower evaluate.batch"):
             yield
-
-    def _explain_evaluation_memory(self) -> AbstractContextManager[None]:
-        batch = self.choose_evaluation_batch(self._device)
-        return explain_gpu_memory(f"while it evaluated {batch} samples at once", "lower evaluate.batch")
 
     def _load_model(self, x: FloatArray) -> None:
         self._flat_model.load(
@@ -503,13 +500,14 @@ class LoadedTorchTask(TaskOperations):
         indices = np.arange(self.rows("train")) if shard is None else shard
         if len(indices) > _MAX_STATISTICS_SAMPLES:  # Pick evenly spaced samples, because they may be sorted.
             indices = indices[np.linspace(0, len(indices) - 1, _MAX_STATISTICS_SAMPLES).astype(np.int64)]
-        batches = np.array_split(indices, max(1, len(indices) // (self.evaluation_batch or self._batch)))
+        batches = np.array_split(indices, max(1, len(indices) // self._batch))
         self._load_model(x)
         module = self._flat_model.module
         layers = [
             layer for name, layer in find_tracking_layers(module).items() if name in self._recomputed_layers
         ]
-        with self._flat_model.rng_scope(), recomputing_statistics(layers), self._explain_evaluation_memory():
+        explain_memory = explain_gpu_memory("for the running statistics", 'set data.buffers = "local"')
+        with self._flat_model.rng_scope(), recomputing_statistics(layers), explain_memory:
             for batch in batches:
                 self._flat_model.forward(self._prepare_training_inputs(batch))
 

@@ -251,7 +251,14 @@ class JobLoop:
         training = self.job.spec.training
         try:
             fingerprints = {name: Fingerprint(*self._loaded[name].fingerprint) for name in self._connections}
-            for note in self._consistency.check(repr((training.data, training.sgd)), fingerprints):
+            trial = (
+                training.data,
+                training.sgd,
+                training.may_compile,
+                training.needs_gpu,
+                training.evaluate.batch,
+            )
+            for note in self._consistency.check(repr(trial), fingerprints):
                 self._display.note(note)
         except PreflightError as error:
             return self._supervisor.refused(str(error), error.exit_code)

@@ -36,6 +36,7 @@ from decentral.launch.trainers.task_checks import (
 )
 from decentral.launch.trainers.task_evaluation import TaskEvaluation
 from decentral.system import find_c_function, read_work_clock_ns
+from decentral.training.gpu import name_device, release_gpu_memory
 from decentral.training.interfaces import (
     Batchable,
     Compilable,
@@ -86,19 +87,25 @@ class LocalLearning:
         """Return a version of this object that computes on ``device``. ``tasks`` caches the loaded tasks."""
         if self.device == "cpu":
             return self
-        key = f"{self.training.task_key} {self.device}"
+        key = f"{self.device} {self.training.task_key}"
         if key not in tasks:
+            for earlier in [each for each in tasks if each.startswith("cuda")]:
+                del tasks[earlier]  # Otherwise the models of a sweep would fill the GPU.
+                release_gpu_memory()
             moved = copy(self.loaded)
             move_to_device(moved, self.device)
             tasks[key] = moved
         return replace(self, loaded=tasks[key])
 
-    def describe_setup(self) -> TrainingSetup | None:
-        """Return the engine and the sizes for the manifest. None if the launcher has chosen the engine."""
+    def describe_setup(self, devices: Sequence[str] = ()) -> TrainingSetup | None:
+        """Return the engine and the sizes for the manifest. None if the launcher has chosen the engine.
+
+        ``devices`` lists all devices of the job on this host, if it has several.
+        """
         if self.training.train.device == "cpu" or self.training.untrained:
             return None
         if self.central is not None:
-            return self.central.describe_setup()
+            return self.central.describe_setup(devices)
         engine = "task"
         if isinstance(self.loaded, Compilable):
             engine = self.loaded.engine(self._learner_settings(0), self._batch_sizes).name
@@ -106,6 +113,7 @@ class LocalLearning:
             "engine": engine,
             "together": self.max_batched(),
             "evaluation_batch": self.operations.choose_evaluation_batch(self.device),
+            "hardware": sorted(set(map(name_device, devices or [self.device]))),
         }
 
     @property
@@ -154,7 +162,10 @@ class LocalLearning:
             return 0
         if self.central is not None:  # A round takes as long as in the arms in which the nodes train.
             return replace(self, training=replace(self.training, central_batch=None)).measured_ns()
-        return round(fmean(self.steps) * _measure_step_ns(self))
+        step_ns = _measure_step_ns(self)
+        if self.device != "cpu":
+            release_gpu_memory()
+        return round(fmean(self.steps) * step_ns)
 
     def save_partition(self, path: Path) -> None:
         """Write the indices of every node's training samples to ``path``.
@@ -316,7 +327,8 @@ def load_task(training: TrainingSpec, tasks: dict[str, LoadedTask]) -> LoadedTas
         loaded = tasks[key] = training.task.load()
         if isinstance(loaded, Compilable):
             loaded.compiled = training.may_compile
-        operations_of(loaded).evaluation_batch = training.evaluate.batch
+        if training.evaluate.batch is not None:
+            operations_of(loaded).evaluation_batch = training.evaluate.batch
     return tasks[key]
 
 
@@ -389,7 +401,7 @@ def _measure_step_ns(learning: LocalLearning) -> float:
     training, node = learning.training, int(np.argmax(learning.rows))
     sgd = training.sgd
     on_gpu = learning.device != "cpu"
-    key = training.task_key, repr(sgd), on_gpu
+    key = training.task_key, repr(replace(sgd, lr=0.0)), on_gpu
     if key in _step_ns_cache:
         return _step_ns_cache[key]
     read_clock_ns = read_work_clock_ns

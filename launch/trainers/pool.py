@@ -358,7 +358,7 @@ class TrainerPool:
             else None,
         )
         loaded = JobLoaded(
-            learning.measured_ns(), host_fingerprint, job_devices, setup=learning.describe_setup()
+            learning.measured_ns(), host_fingerprint, job_devices, setup=learning.describe_setup(job_devices)
         )
         step_settings = [get_step_settings(learning, node) for node in range(len(learning.rows))]
         return DataLoaded(

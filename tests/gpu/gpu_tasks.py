@@ -64,6 +64,7 @@ class Signum(torch.optim.Optimizer):
 
 
 BATCH_NORM = task(model=batch_norm, **DATA)
+DROPOUT = task(model=lambda: nn.Sequential(nn.Linear(8, 8), nn.Dropout(), nn.Linear(8, 2)), **DATA)
 SMALL = task(model=small, **DATA)
 WEIGHTED = task(model=batch_norm, loss=nn.CrossEntropyLoss(weight=torch.tensor([1.0, 3.0])), **DATA)
 NORMALIZED = task(model=small, prepare=normalize, **DATA)

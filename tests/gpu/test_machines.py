@@ -121,6 +121,22 @@ def test_inline_jobs_use_the_gpus_of_a_host(machine: Machine) -> None:
     np.testing.assert_allclose(jobs["one"].models, jobs["cpu"].models, atol=1e-5)
 
 
+@pytest.mark.exhaustive
+def test_hosts_with_and_without_a_gpu_share_a_run(machine: Machine) -> None:
+    write_host(machine)
+    with (machine.folder / "hosts.toml").open("a") as file:
+        file.write('[[host]]\nname = "here"\nlocal = true\nbind = "127.0.0.1"\n')
+    arguments = "run", "gpu.toml", "--hosts", "hosts.toml", "--no-report", "--out", "out"
+    machine.write({"split": ADAM | {"train.device": "auto"}})
+    assert "different devices (CPU, strict test GPU)" in machine.call(*arguments)
+    # The CPU arm's compiled trial draws other dropout masks. That is no sign of different data.
+    compiled = {"data.name": "gpu_tasks:DROPOUT", "train.compile": True, "train.lr": 0.5}
+    machine.write({"gpu": compiled | ON_GPU, "cpu": compiled})
+    output = machine.call(*arguments, "--spread", "runs")
+    assert "different data" not in output
+    assert "round differently" not in output
+
+
 def test_doctor_compares_each_gpu_with_the_cpu(machine: Machine) -> None:
     rows = [line for line in machine.call("doctor").splitlines() if "strict test GPU" in line]
     assert len(rows) == 2

@@ -82,6 +82,7 @@ def test_optimizers_and_custom_tasks(machine: Machine) -> None:
             "engine": engine,
             "together": together,
             "evaluation_batch": batch,
+            "hardware": ["strict test GPU"],
         }
 
 
