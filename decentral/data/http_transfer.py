@@ -13,9 +13,6 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.error import HTTPError
 
-from rich.console import Console
-from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
-
 from decentral.errors import DataError
 
 _TIMEOUT_S = 30.0
@@ -46,6 +43,10 @@ def download_file(url: str, path: Path) -> None:
         DataError: the server refuses the request, or its certificate is not trusted.
         OSError: ``path`` cannot be written.
     """
+    # Hosts import this module too, but only the launcher has rich.
+    from rich.console import Console
+    from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
+
     console = Console(stderr=True, markup=False, highlight=False, soft_wrap=True)
     console.print(f"downloading {url}")
     columns = (BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())

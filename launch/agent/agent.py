@@ -178,6 +178,7 @@ class HostedJob:
         if self._switch is not None:
             self._host.events.reap(self._switch)
         self._loaded = None  # this also frees the memory shared with the trainers
+        del self._workers.progress_table  # its memory map keeps a file open
         self._resources.close()
 
     def handle_command(self, command: protocol.ToAgent) -> None:

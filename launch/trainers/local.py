@@ -15,13 +15,13 @@ from io import BytesIO
 from pathlib import Path
 from statistics import fmean, median
 from time import perf_counter_ns
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from decentral import FloatArray, IntArray
 from decentral.files.atomic_write import write_atomically
 from decentral.launch.experiment.run import TrainingSpec
-from decentral.launch.protocol import TrainingSetup
 from decentral.launch.trainers.devices import move_to_device
 from decentral.launch.trainers.sample_selection import (
     partition_samples,
@@ -48,6 +48,9 @@ from decentral.training.interfaces import (
     outline,
 )
 from decentral.training.task_operations import TaskOperations, operations_of
+
+if TYPE_CHECKING:
+    from decentral.launch.protocol import TrainingSetup
 
 PERTURBATION = 0.005
 """Half-width of Shatter's uniform noise on the initial model, per unit of ``run.perturbation``.
