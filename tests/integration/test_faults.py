@@ -60,10 +60,10 @@ def test_inline_job_handles_an_interrupt_received_before_its_start(tmp_path: Pat
 
 
 def test_a_folder_too_long_for_sockets_is_refused_before_any_process_starts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, sockets: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A socket path may have 107 bytes. Node 0's path would fit, but the timekeeper's does not."""
-    long_folder = tmp_path / ("x" * (107 - len(str(tmp_path)) - len("//decentral-01234567-01234567/0.sock")))
+    long_folder = sockets / ("x" * (107 - len(str(sockets)) - len("//decentral-01234567-01234567/0.sock")))
     long_folder.mkdir(mode=0o700)
     monkeypatch.setenv("TMPDIR", str(long_folder))
     outcome = run_on_processes(arm(), tmp_path / "run")

@@ -78,6 +78,17 @@ class KillsTrainer(SilentDisplay):
             os.kill(self.victim_pid, self.signal)
 
 
+class KillsBusyTrainer(KillsTrainer):
+    """Stops a trainer until its work is stuck, and then kills it. An idle trainer would just be replaced."""
+
+    def __init__(self) -> None:
+        super().__init__(signal.SIGSTOP)
+
+    def note(self, text: str) -> None:
+        if f"trainer {self.victim_pid} on host localhost is stopped" in text:
+            os.kill(self.victim_pid, signal.SIGKILL)
+
+
 LONG = {"max_rounds": 60, "test_after": 60}
 
 
@@ -91,7 +102,7 @@ def test_the_work_of_a_killed_trainer_is_done_by_others(processes: ClusterExecut
 
 
 def test_a_killed_trainer_ends_the_run_and_is_named(processes: ClusterExecutor, tmp_path: Path) -> None:
-    killer = KillsTrainer()
+    killer = KillsBusyTrainer()
     settings = arm(**SETTINGS, run=LONG | {"max_rounds": 100_000})
     outcome = run_for_outcome(settings, tmp_path, executor=processes, display=killer)
     assert outcome.state == "failed"

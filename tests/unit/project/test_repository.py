@@ -84,7 +84,8 @@ def test_imports_are_declared() -> None:
     optional = (extras[name] for name in ("finetune", "ray", "wandb"))
     declared = requirement_names("\n".join([options["options"]["install_requires"], *optional]))
     imported = {name.partition(".")[0] for path in SOURCES for _, name in imports_of(path)}
-    third_party = imported - set(sys.stdlib_module_names) - {"decentral"}
+    standard = {*sys.stdlib_module_names, "annotationlib"}  # annotationlib is new in Python 3.14
+    third_party = imported - standard - {"decentral"}
     assert {DISTRIBUTION_NAMES.get(name, name).lower().replace("_", "-") for name in third_party} <= declared
 
 
