@@ -861,9 +861,11 @@ def _run_command(command: list[str], extra_environment: Mapping[str, str] | None
 
 def check_gpus(request: dict[str, Any]) -> dict[str, Any]:
     """Run ``gpu_check.py`` from the folder ``code``, and return its ``gpus``."""
+    # Python's shutdown can abort the process while one of autograd's device threads is still active.
     program = (
-        "import json, sys; sys.path.insert(0, sys.argv[1]); import decentral; del sys.path[0]; "
-        "from decentral.launch.hosts.gpu_check import check_gpus; print(json.dumps(check_gpus()))"
+        "import json, os, sys; sys.path.insert(0, sys.argv[1]); import decentral; del sys.path[0]; "
+        "from decentral.launch.hosts.gpu_check import check_gpus; "
+        "print(json.dumps(check_gpus()), flush=True); os._exit(0)"
     )
     search = request["environment"]["PYTHONPATH"], *sys.path  # the search path that the agent would have
     result = subprocess.run(

@@ -154,11 +154,12 @@ def test_doctor_reports_the_full_gpus_of_a_host(machine: Machine) -> None:
 
 def test_doctor_notices_a_gpu_that_computes_wrongly(machine: Machine) -> None:
     program = """
-import torch
+import os, torch
 from decentral.launch.hosts.gpu_check import check_gpus
 torch.nn.Tanh.forward = lambda self, x: x.tanh() * (1.02 if x.device.index == 1 else 1)
 first, second = check_gpus()
 assert first.problem is None, first
 assert second.problem.startswith("differs by"), second
+os._exit(0)  # as in check_device.py
 """
     machine.run_python("-c", program)

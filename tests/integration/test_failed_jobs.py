@@ -73,7 +73,7 @@ def test_other_jobs_finish_when_one_arm_fails(tmp_path: Path, executor: Executor
 def test_preflight_error_in_a_job_ends_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The two jobs that have already started fail, and no further job starts."""
     out_of_memory = Outcome("failed", "no memory", PreflightError.exit_code)
-    monkeypatch.setattr(InlineExecutor, "_run", lambda *_: out_of_memory)
+    monkeypatch.setattr(InlineExecutor, "_run", lambda *_, **__: out_of_memory)
     monkeypatch.setattr(InlineExecutor, "max_concurrent_jobs", lambda *_: 2)
     error, states, _ = run_failing_experiment(tmp_path, "inline")
     assert str(error) == "no memory\n2 of 2 jobs failed: sound seed 1, faulty seed 1"

@@ -1,6 +1,7 @@
 """Check the device itself, without decentral. This program needs two test GPUs."""
 
 import copy
+import os
 
 import strict_gpu
 import torch
@@ -66,4 +67,6 @@ for model, shape in (
         results.append(nn.utils.parameters_to_vector(twin.parameters()).detach().cpu())
     print(type(model).__name__, "differs from the CPU by", float((results[0] - results[1]).abs().max()))
     torch.testing.assert_close(*results)
-print("ok")
+print("ok", flush=True)
+# Python's shutdown can abort the process while one of autograd's device threads is still active.
+os._exit(0)
