@@ -61,6 +61,7 @@ class DiLoCo:
             gradient = x - received[0].values
             kept.velocity = momentum * kept.velocity + gradient
             x -= lr * (gradient + momentum * kept.velocity)
+            x[node.statistics] = received[0].values[node.statistics]
             return x
 
         for t in node.rounds():

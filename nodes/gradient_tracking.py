@@ -79,6 +79,7 @@ class GradientTracking:
             for each in received:
                 if each.fragment == 1:
                     contribution = np.float32(weights[each.sender]) * (each.values - tracker)
+                    contribution[node.statistics] = 0
                     kept.given[each.sender] = kept.given.get(each.sender, 0) + contribution
             node.update(weighted(weights), [each for each in received if each.fragment == 0], full_model)
 

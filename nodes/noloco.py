@@ -72,6 +72,7 @@ class NoLoCo:
             mean = average(received[0].values.copy(), received[1:])
             kept.velocity = momentum * kept.velocity + lr * (mean - x)
             x += kept.velocity
+            x[node.statistics] = mean[node.statistics]
             return x
 
         for t in node.rounds():

@@ -78,7 +78,9 @@ class StochasticGradientPush:
         full_model = node.fragments()
         kept = node.keep(weight=1.0)
         for t in node.rounds():
-            node.apply(node.local_update(steps=self.local_steps) / np.float32(kept.weight))
+            update = node.local_update(steps=self.local_steps)
+            update[node.statistics.stop :] /= np.float32(kept.weight)  # only the parameters
+            node.apply(update)
             targets = self.topology.targets(node.id, t, 0)
             kept.weight /= 1 + len(targets)
             pushed = np.append(node.x, np.float32(1)) * np.float32(kept.weight)

@@ -10,8 +10,9 @@ import numpy as np
 from decentral import FloatArray
 from decentral.fragments import Fragments, ResampledFragments, whole_model
 from decentral.messages import Message
+from decentral.node.running_statistics import RunningStatistics
 from decentral.state import Stateful
-from decentral.training.interfaces import Learner
+from decentral.training.interfaces import Learner, Shapes
 
 Rule: TypeAlias = Callable[[FloatArray, FloatArray], FloatArray]
 """A function ``rule(x, received)`` that answers a request to average.
@@ -33,6 +34,7 @@ class LiveModel(Stateful):
         node: The ID of the node that owns the model.
         learner: Trains the vector ``learner.x``.
         d: The number of leading entries of ``learner.x`` that are exchanged with other nodes.
+        statistics: The names and shapes of the running statistics among these entries.
 
     Attributes:
         whole: The learner's full vector, including the entries that are not exchanged.
@@ -49,11 +51,12 @@ class LiveModel(Stateful):
     """
 
     NOT_SAVED: ClassVar[str] = (
-        "whole x fragment_map _before _node _live _start _snapshot _messages "
+        "whole x statistics fragment_map _before _node _live _start _snapshot _messages "
         "after_training after_latest_step copies_after_training awaits_update"
     )
 
-    def __init__(self, node: int, learner: Learner, d: int) -> None:
+    def __init__(self, node: int, learner: Learner, d: int, statistics: Shapes = ()) -> None:
+        self.statistics = RunningStatistics(statistics)
         self.whole: FloatArray = learner.x
         self.x: FloatArray = learner.x[:d]
         self.fragment_map: Fragments | ResampledFragments = whole_model(d)
@@ -99,12 +102,18 @@ class LiveModel(Stateful):
         ``rule(x, received)`` does the averaging in place. During training, it acts on a copy of the model.
         """
         if self._live is None:
-            answer = rule(self.x, received)
+            answer = self._apply_rule(rule, self.x, received)
             self.note_average(self.x)
             return answer
         if self._start is None:
             self._start = self._live.copy()
-        return rule(self._live, received)
+        return self._apply_rule(rule, self._live, received)
+
+    def _apply_rule(self, rule: Rule, x: FloatArray, received: FloatArray) -> FloatArray:
+        before = self.statistics.copy(x)
+        answer = rule(x, received)
+        self.statistics.undo_negative_variances(x, before)
+        return answer
 
     def finish_training(self) -> None:
         """Mark the end of local training.
@@ -114,8 +123,10 @@ class LiveModel(Stateful):
         """
         if self._live is not None and self._start is not None:
             self.note_average(self._live)
+            trained = self.statistics.copy(self.x)
             self.x -= self._start
             self.x += self._live
+            self.statistics.clip_between(self.x, trained, self._live)
         self._live = self._start = None
         self.trained = True
         self.note_training()
@@ -139,6 +150,8 @@ class LiveModel(Stateful):
         """Finish training, undo its change to the model, and return that change, shape (d,)."""
         assert self._live is not None, "no training is in progress"
         update: FloatArray = self.x - (self._live if self._start is None else self._start)
+        if self.after_latest_step is None:  # The algorithm may never apply the update, as in DiLoCo.
+            self.note_training()
         self.x[:] = self._live
         if self._start is not None:  # Requests were answered during the training.
             self.note_average(self._live)

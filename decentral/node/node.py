@@ -102,7 +102,7 @@ class Algorithm(Protocol):
     """The interface of a decentralized learning algorithm.
 
     An algorithm is a frozen dataclass of hyperparameters. Its ``run`` method is ordinary sequential code
-    without callbacks (see CONTRIBUTING.md).
+    without callbacks (see CONTRIBUTING.md). ``AlgorithmTraits`` lists its optional members.
     """
 
     synchronous: ClassVar[bool]
@@ -149,6 +149,7 @@ class Node:
         memory: Records the node for checkpoints, or None if checkpoints are off.
         curious: Runs privacy attacks on the received models, or None if there are no such attacks.
         torch_shapes: The shapes of the exchanged tensors, if the model is a torch module.
+        statistics: The shapes of the running statistics, which are the first of the exchanged tensors.
         untrained: Whether a random vector replaces the model, as in traffic predictions.
         sends_any_time: Whether the algorithm may send right after it has received. If false, the algorithm
             must first train as many steps as in its current round, or pass ``then_steps`` when it receives.
@@ -181,6 +182,7 @@ class Node:
         memory: ReplayLog | None = None,
         curious: CuriousNode | None = None,
         torch_shapes: Shapes | None = None,
+        statistics: Shapes = (),
         untrained: bool = False,
         has_server: bool = False,
         sends_any_time: bool = False,
@@ -211,7 +213,7 @@ class Node:
         self._torch_shapes, self._untrained = torch_shapes, untrained
         self._sends_any_time = sends_any_time
         communicator.set_tentative_lookahead(sends_any_time)
-        self._model = LiveModel(id, learner, self.d)
+        self._model = LiveModel(id, learner, self.d, statistics)
         self._kept = SimpleNamespace()
         # The state of the current round.
         self._round = 0
@@ -285,6 +287,15 @@ class Node:
     def x(self) -> FloatArray:
         """The model as a read-only vector of shape (d,). Change it with ``update`` or ``apply``."""
         return self._read_only
+
+    @property
+    def statistics(self) -> slice:
+        """The part of ``x`` that holds running statistics, such as BatchNorm's. It is empty for most models.
+
+        Average these values, but leave them out of momentum and other steps that are meant for parameters. If
+        ``apply`` or ``update`` would make a running variance negative, that variance keeps its value.
+        """
+        return self._model.statistics.positions
 
     def state_dict_order(self) -> IntArray:
         """Return the permutation ``order`` that puts each tensor of the model into PyTorch's usual layout.
@@ -566,7 +577,9 @@ class Node:
         """
         self._evaluator.evaluate_before(self._now())
         self._steps.complete()
+        before = self._model.statistics.copy(self.x)
         self._model.x += update
+        self._model.statistics.undo_negative_variances(self._model.x, before)
         self._evaluator.note_applied_update()
 
     def update(
@@ -584,7 +597,9 @@ class Node:
             return
         self._evaluator.attack_privacy(received, fragments, self._now())
         ordered = self._model.in_fragment_order(fragments).copy()
+        before = self._model.statistics.copy(self.x)
         fragments.scatter(mix(ordered, fragments.parts(received)), self._model.x)
+        self._model.statistics.undo_negative_variances(self._model.x, before)
         # Answers to requests have no staleness: their round field holds the request's number. In a
         # synchronous algorithm, staleness is always 0. It cannot be computed from the round field there,
         # because an algorithm may give each exchange of a round its own number.

@@ -117,9 +117,13 @@ class RequestHandler:
         self._traffic.aggregated += 1
         self._evaluator.attack_privacy([answer], self._whole_model, self._now())
         average = (sent.values + answer.values) * np.float32(0.5)
+        own = model.statistics.copy(model.x)
+        of_pair = model.statistics.copy(average)
         model.x += average - sent.values
+        model.statistics.clip_between(model.x, own, of_pair)
         if averaged_since and model.averaged is not None:
             average += model.averaged[: self._node.d] - sent.values
+            model.statistics.clip_between(average, model.averaged, of_pair)
         model.note_average(average)
         model.trained = True
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from itertools import takewhile
 from math import prod
 from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
@@ -388,6 +389,7 @@ class Outline(NamedTuple):
         follows: for each exchanged tensor of optimizer state, the index in ``shapes`` of the parameter that
             it belongs to. The two are sent together.
         shared_bytes: the memory that a host needs only once for all its nodes, such as frozen weights.
+        statistics: the first tensors of ``shapes``, which are not trained, such as running statistics.
     """
 
     metric: Metric
@@ -396,6 +398,7 @@ class Outline(NamedTuple):
     value_bytes: int = FLOAT_BYTES
     follows: tuple[int, ...] = ()
     shared_bytes: int = 0
+    statistics: Shapes = ()
 
     @property
     def parameters(self) -> int:
@@ -427,7 +430,11 @@ def outline(task: Task) -> Outline:
     personal = task.personal() if hasattr(task, "personal") else ()
     value_bytes, follows = getattr(task, "value_bytes", FLOAT_BYTES), getattr(task, "follows", ())
     shared_bytes = getattr(task, "shared_bytes", 0)
-    return Outline(task.metric, task.shapes(), personal, value_bytes, follows, shared_bytes)
+    shapes = task.shapes()
+    model_task = task.task if follows and hasattr(task, "task") else task  # without the optimizer state
+    untrained = model_task.statistics() if isinstance(model_task, PartlyExchanged) else ()
+    statistics = tuple(takewhile(lambda entry: entry in untrained, shapes))
+    return Outline(task.metric, shapes, personal, value_bytes, follows, shared_bytes, statistics)
 
 
 def batch_sizes(sample_count: int, batch: int, *, drop_last: bool = False) -> list[int]:

@@ -51,4 +51,5 @@ class QuasiGlobalMomentum:
 
             if lr_sum > 0:  # A schedule can start or end at a learning rate of 0.
                 d = (x_before - node.x) / lr_sum
+                d[node.statistics] = 0
                 kept.m_hat = self.mu * kept.m_hat + (1 - self.mu) * d

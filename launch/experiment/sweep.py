@@ -18,6 +18,7 @@ from decentral.errors import (
     suggest_choice,
 )
 from decentral.launch.experiment import registry
+from decentral.launch.experiment.algorithm_traits import read_class_traits
 from decentral.launch.experiment.document import find_duplicate_names, merge_tables, nest_value, validate_arm
 from decentral.launch.experiment.limits import check_job_count
 from decentral.launch.experiment.schema import (
@@ -75,9 +76,7 @@ def expand_draft(draft: Draft) -> Experiment:
         without_topology = sharing - topology_users
     else:  # No arm can use a topology, so the names of all algorithms are valid.
         without_topology = sharing & {
-            arm.name
-            for arm in arms
-            if hasattr(registry.resolve("algorithm", arm.algorithm.name), "run_server")
+            arm.name for arm in arms if read_class_traits(arm.algorithm).run_server is not None
         }
     header = {name: getattr(draft, name) for name in Header.model_fields}
     final_arms = (

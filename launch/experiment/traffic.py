@@ -8,6 +8,7 @@ import numpy as np
 
 from decentral import NS_PER_S
 from decentral.launch.experiment import registry
+from decentral.launch.experiment.algorithm_traits import read_class_traits, read_traits
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
 
@@ -34,12 +35,12 @@ def has_irregular_traffic(arm: Arm) -> bool:
     """
     name = arm.algorithm.name
     is_custom = registry.custom_module_name(name) is not None
-    return is_custom or getattr(registry.resolve("algorithm", name), "volume", ...) is None
+    return is_custom or read_class_traits(arm.algorithm).irregular_traffic
 
 
 def must_measure_traffic(job: JobSpec) -> bool:
     """Return whether the traffic neither follows from the graph nor is declared by the algorithm."""
-    return has_irregular_traffic(job.arm) and getattr(_build_algorithm(job), "volume", None) is None
+    return has_irregular_traffic(job.arm) and read_traits(_build_algorithm(job)).volume is None
 
 
 def calculate_traffic(job: JobSpec) -> RoundTraffic | None:
@@ -51,11 +52,12 @@ def calculate_traffic(job: JobSpec) -> RoundTraffic | None:
     """
     n, count, topology = job.arm.nodes, job.arm.fragments.count, job.world.topology
     algorithm = _build_algorithm(job)
-    if getattr(algorithm, "volume", None) is not None:
+    volume = read_traits(algorithm).volume
+    if volume is not None:
         per_round = _periods_per_round(job, algorithm)
         if per_round is None:
             return None
-        models = float(algorithm.volume(n)) * per_round
+        models = float(volume(n)) * per_round
         return RoundTraffic(models * count, models)
     if has_irregular_traffic(job.arm) or topology is None:
         return None
@@ -75,7 +77,9 @@ def _periods_per_round(job: JobSpec, algorithm: Any) -> float | None:
     which names the setting that holds the timer's period. For such an algorithm, the result is the duration
     of a round divided by that period. It is None if the duration depends on the speed of the machine.
     """
-    field, compute, limits = getattr(algorithm, "volume_every", None), job.world.compute, job.arm.run
+    field = read_traits(algorithm).volume_every
+    compute = job.world.compute
+    limits = job.arm.run
     if field is None:
         return 1.0
     if job.depends_on_machine_speed:

@@ -21,6 +21,7 @@ from decentral.clock.compute_times import (
 )
 from decentral.errors import ConfigError, format_problem, format_toml_value, prefix_config_errors
 from decentral.launch.experiment import registry
+from decentral.launch.experiment.algorithm_traits import AlgorithmTraits, read_class_traits, read_traits
 from decentral.launch.experiment.robust_rules import (
     RobustRule,
     check_adaptive_attack,
@@ -30,6 +31,7 @@ from decentral.launch.experiment.robust_rules import (
 from decentral.launch.experiment.run import JobSpec, TrainingSpec, WorldSpec
 from decentral.launch.experiment.schema import Arm, Component
 from decentral.launch.experiment.traffic import has_irregular_traffic
+from decentral.launch.plan.aggregation_checks import find_optimizer_state_problems
 from decentral.launch.plan.per_node import find_per_node_problems
 from decentral.launch.plan.privacy_checks import find_privacy_problems
 from decentral.launch.plan.problems import collect_problems
@@ -51,7 +53,7 @@ from decentral.network.timeline import Period, Timeline, format_key_location
 from decentral.seeding import Seeds
 from decentral.tasks.synthetic import Untrained
 from decentral.topology.graphs import Topology
-from decentral.training.interfaces import Outline, Task, outline
+from decentral.training.interfaces import Task, outline
 from decentral.training.optimizer_state import with_exchanged_state
 
 T = TypeVar("T")
@@ -109,13 +111,14 @@ def compose_job(arm: Arm, seed: int, cache: SharedCache | None = None) -> JobSpe
     mix, injected = _build_mixer(arm), {"topology": topology, "fragmenter": fragmenter}
     steps = min(arm.train.step_counts, default=sys.maxsize)  # with full_epochs, the steps depend on the data
     algorithm = recipe.build({**injected, "local_steps": steps, **({} if mix is None else {"mix": mix})})
+    traits = read_traits(algorithm)
     problems = [*find_server_problems(arm, algorithm, network)] if has_server(arm) else []
     if centralized:
         network = Ideal().build(arm.nodes, seeds)
     timeline = None if centralized else _build_timeline(arm, preset, network, seeds, cache)
     problems += [
-        *_find_algorithm_problems(arm, algorithm, network, timeline),
-        *_find_extrapolation_problems(arm, algorithm, task, model),
+        *_find_algorithm_problems(arm, traits, network, timeline),
+        *find_optimizer_state_problems(arm, traits, task),
         *find_privacy_problems(arm, algorithm, task),
         *find_per_node_problems(arm, algorithm),
     ]
@@ -126,7 +129,7 @@ def compose_job(arm: Arm, seed: int, cache: SharedCache | None = None) -> JobSpe
         full = arm.run.merge_at_end or network.real or has_irregular_traffic(arm)
         task = Untrained(model=model, n=arm.nodes, fragmenter=fragmenter, seeds=seeds, full=full)
         # Random vectors have no optimizer state and no personal (unshared) parameters.
-        model = model._replace(metric=task.metric, personal=(), follows=())
+        model = model._replace(metric=task.metric, personal=(), follows=(), statistics=())
         fragmenter = fragmenter if full else replace(fragmenter, follows=())
     privacy = None if arm.train.mode == "none" else arm.privacy
     adversaries, compute = _choose_adversaries(arm, seeds), arm.compute
@@ -167,7 +170,7 @@ def compose_job(arm: Arm, seed: int, cache: SharedCache | None = None) -> JobSpe
         run=arm.run,
         outline=model,
         recipe=recipe,
-        synchronous=bool(getattr(algorithm, "synchronous", False)),
+        synchronous=bool(traits.synchronous),
         topology=topology,
         fragmenter=fragmenter,
         mix=mix,
@@ -263,15 +266,15 @@ def _find_conflicting_settings(arm: Arm) -> Iterator[str]:
 
 
 def _find_algorithm_problems(
-    arm: Arm, algorithm: Any, network: NetworkModel, timeline: Timeline | None
+    arm: Arm, traits: AlgorithmTraits, network: NetworkModel, timeline: Timeline | None
 ) -> Iterator[str]:
-    """Yield a problem for each setting that ``algorithm`` cannot work with.
+    """Yield a problem for each setting that the arm's algorithm cannot work with.
 
     This covers the fragments, the network, the attack and the number of nodes.
     """
     loss = network.settings.message_loss
     name, count = f"algorithm {format_toml_value(arm.algorithm.name)}", arm.fragments.count
-    if count > 1 and "fragmenter" not in registry.init_fields(type(algorithm)):
+    if count > 1 and not registry.algorithm_has_field(arm.algorithm.name, "fragmenter"):
         advice = "use 1 fragment or another algorithm such as mosaic"
         yield format_problem("fragments.count", count, f"{name} sends whole models", advice)
     broken = () if timeline is None else timeline.outage_periods
@@ -279,7 +282,7 @@ def _find_algorithm_problems(
     losses += [
         (format_key_location(place, "until_s"), None) for place, period in broken if period.until_s is None
     ][:1]
-    synchronous = getattr(algorithm, "synchronous", False)
+    synchronous = traits.synchronous
     has_contacts = timeline is not None and timeline.contacts is not None
     if has_contacts and arm.run.merge_at_end:
         expectation = (
@@ -295,26 +298,26 @@ def _find_algorithm_problems(
         yield format_problem(
             key, value, expectation, "use settings that only delay messages, or an asynchronous algorithm"
         )
-    if (loss or broken or has_contacts) and getattr(algorithm, "request_timeout_s", 0.0) is None:
+    if (loss or broken or has_contacts) and traits.request_timeout_s is None:
         expectation = f"{name} waits for the reply to each request, so a lost message would block it forever"
         yield format_problem(
             "algorithm.request_timeout_s", None, expectation, "set it to the duration of a few rounds"
         )
     if arm.adversaries is not None and arm.adversaries.is_adaptive and not has_server(arm):
-        yield from _find_adaptive_attack_problems(arm, arm.adversaries.attack, algorithm, timeline)
+        yield from _find_adaptive_attack_problems(arm, arm.adversaries.attack, traits, timeline)
     if timeline is not None and arm.run.clock == "wall":
         expectation = "the network cannot change over time in a job that uses wall-clock time"
         yield format_problem(
             "run.clock", "wall", expectation, 'use a constant network or set run.clock = "virtual"'
         )
-    if hasattr(algorithm, "check"):
+    if traits.check is not None:
         problems: list[str] = []
-        collect_problems(problems, lambda: algorithm.check(arm.nodes))
+        collect_problems(problems, partial(traits.check, arm.nodes))
         yield from (registry.prefix_problem("algorithm", text) for text in problems)
 
 
 def _find_adaptive_attack_problems(
-    arm: Arm, attack: Component, algorithm: Any, timeline: Timeline | None
+    arm: Arm, attack: Component, traits: AlgorithmTraits, timeline: Timeline | None
 ) -> Iterator[str]:
     """Yield a problem for each reason why the adaptive ``attack`` cannot be used in ``arm``.
 
@@ -332,37 +335,13 @@ def _find_adaptive_attack_problems(
             is_built_in and has_irregular_traffic(arm),
             f"algorithm {format_toml_value(arm.algorithm.name)} sends other kinds of values",
         ),
-        (
-            getattr(algorithm, "resample", False),
-            "algorithm.resample = true changes the fragments every round",
-        ),
+        (traits.resample, "algorithm.resample = true changes the fragments every round"),
         (arm.run.merge_at_end, "run.merge_at_end = true splits models in a different way"),
         (fetches_on_rejoin, "rejoining nodes fetch a whole model instead of fragments"),
     ):
         if applies:
             expectation = f"this attack needs models or fragments that it can compare, but {reason}"
             yield format_problem("adversaries.attack", attack.name, expectation, 'use "sign_flip" or "noise"')
-
-
-def _find_extrapolation_problems(arm: Arm, algorithm: Any, task: Task, model: Outline) -> Iterator[str]:
-    """Yield a problem if the algorithm would corrupt optimizer state or BatchNorm running statistics.
-
-    Some algorithms, such as DiLoCo, do not stop at the average of the models but step beyond it
-    (extrapolation). If nodes also exchange optimizer state or running statistics, such a step can make a
-    variance negative.
-    """
-    if not getattr(algorithm, "overshoots", False):
-        return
-    exchanged = dict(model.shapes)
-    statistics = [name for name, _ in getattr(task, "statistics", tuple)() if name in exchanged]
-    expectation = (
-        f"algorithm {format_toml_value(arm.algorithm.name)} extrapolates beyond the average of the models, "
-        "which would corrupt optimizer state or running statistics and make variances negative"
-    )
-    if model.follows:
-        yield format_problem("train.optimizer_state", "exchange", expectation, 'use "keep"')
-    if statistics:
-        yield format_problem("data.buffers", "average", expectation, 'use "recompute" or "local"')
 
 
 # Algorithm and graph
@@ -388,12 +367,8 @@ def _build_topology(arm: Arm, seeds: Seeds) -> Topology | None:
         )
     # A topology may hold one graph per fragment. If only some nodes are active at a time, the graph has one
     # vertex per active node.
-    active = (
-        arm.algorithm.settings.get("active")
-        if registry.algorithm_has_field(arm.algorithm.name, "active")
-        else None
-    )
-    n = active if type(active) is int else arm.nodes
+    active = read_class_traits(arm.algorithm).active
+    n = arm.nodes if active is None else active
     injected = {"n": n, "seeds": seeds, "fragments": arm.fragments.count}
     topology: Topology = registry.build("topology", _apply_static_default(arm, arm.topology), injected)
     return topology
@@ -404,10 +379,7 @@ def _apply_static_default(arm: Arm, topology: Component) -> Component:
 
     D-PSGD is such an algorithm. If the user has set ``dynamic``, that value is kept.
     """
-    try:
-        is_static = getattr(registry.resolve("algorithm", arm.algorithm.name), "static", False)
-    except ConfigError:  # another check reports this error
-        is_static = False
+    is_static = read_class_traits(arm.algorithm).static
     if is_static and "dynamic" in registry.init_fields(registry.resolve("topology", topology.name)):
         return topology.model_copy(update={"settings": {"dynamic": False, **topology.settings}})
     return topology
@@ -417,17 +389,14 @@ def _build_mixer(arm: Arm) -> Mixer | None:
     """Build the arm's robust aggregation rule, or return None if nodes use the mean."""
     if arm.mix is None:
         return None
-    algorithm = registry.resolve("algorithm", arm.algorithm.name)
+    traits = read_class_traits(arm.algorithm)
     if not registry.algorithm_has_field(arm.algorithm.name, "mix"):
-        reason = getattr(algorithm, "no_mix", "does not have the field `mix: Mixer = average`")
         expectation = (
             "robust aggregation compares several models on equal terms, but algorithm "
-            f"{format_toml_value(arm.algorithm.name)} "
-            f"{reason}"
+            f"{format_toml_value(arm.algorithm.name)} {traits.no_mix}"
         )
         raise ConfigError(format_problem("mix", arm.mix.name, expectation, 'remove it, or use "epidemic"'))
-    outvotes = not getattr(algorithm, "synchronous", False)
-    min_models = min_model_count(arm.mix, arm.nodes, needs_majority=outvotes)
+    min_models = min_model_count(arm.mix, arm.nodes, needs_majority=not traits.synchronous)
     if has_server(arm):
         check_model_counts(arm.mix, {arm.nodes})
     return make_aggregating_mixer(RobustRule(arm.mix), min_models, own=not has_server(arm))

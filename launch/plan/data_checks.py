@@ -25,6 +25,7 @@ from decentral.errors import (
     format_toml_value,
     merge_arm_problems,
 )
+from decentral.launch.experiment.algorithm_traits import read_traits
 from decentral.launch.experiment.registry import (
     algorithm_has_field,
     custom_module_name,
@@ -35,6 +36,7 @@ from decentral.launch.experiment.run import JobSpec, TrainingSpec
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.experiment.traffic import RoundTraffic, has_irregular_traffic
 from decentral.launch.hosts.requirements import format_bytes
+from decentral.launch.plan.aggregation_checks import describe_bypassed_rule
 from decentral.launch.plan.compose import SharedCache
 from decentral.launch.plan.durations import estimate_round_s, sample_links, send_times_s, slowest_send_time_s
 from decentral.launch.plan.equivalent_arms import equivalent_arm_notes
@@ -358,6 +360,7 @@ def _job_notes(job: JobSpec, fallbacks: Mapping[str, str], cache: SharedCache) -
         + describe_unused_optimizer(job, partial(_find_training_calls, job, cache))
         + describe_schedule_speed(job, partial(_find_steps_per_round, job, cache))
         + _adversary_notes(job)
+        + describe_bypassed_rule(job)
         + describe_server(job)
         + _window_note(job)
         + _exact_sharing_note(job)
@@ -380,7 +383,7 @@ def _missing_topology_notes(jobs: Sequence[JobSpec]) -> Iterator[str]:
     for name in dict.fromkeys(job.arm.algorithm.name for job in unlimited):
         if arm_with_topology is not None and custom_module_name(name) is not None:
             has_field = algorithm_has_field(name, "topology")
-            if not has_field and getattr(resolve("algorithm", name), "topology", True) is None:
+            if not has_field and read_traits(resolve("algorithm", name)).declines_topology:
                 continue
             message = (
                 "this algorithm uses no topology, so node.peers contains all other nodes, but arm "

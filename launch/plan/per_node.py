@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from decentral.errors import format_problem, format_ranges, format_toml_value
+from decentral.launch.experiment.algorithm_traits import read_traits
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.trainers.sample_selection import (
@@ -31,8 +32,8 @@ def find_per_node_problems(arm: Arm, algorithm: Any) -> Iterator[str]:
     An algorithm that needs equal settings says why in its class variable ``needs_equal_training``.
     """
     train, advice = arm.train, "use one value for all nodes of this arm"
-    reason = "trains a single model" if getattr(algorithm, "centralized", False) else None
-    if reason := getattr(algorithm, "needs_equal_training", reason):
+    traits = read_traits(algorithm)
+    if reason := "trains a single model" if traits.centralized else traits.needs_equal_training:
         expectation = f"algorithm {format_toml_value(arm.algorithm.name)} {reason}"
         for key, count in (("lr", len(train.learning_rates)), ("local_steps", len(train.step_counts))):
             if count > 1:

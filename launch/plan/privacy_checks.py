@@ -9,6 +9,7 @@ from typing import Any
 
 from decentral import NS_PER_S
 from decentral.errors import format_problem, format_toml_value
+from decentral.launch.experiment.algorithm_traits import read_traits
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
@@ -28,7 +29,8 @@ def find_privacy_problems(arm: Arm, algorithm: Any, task: Task) -> Iterator[str]
     """
     if arm.privacy is None:
         return
-    if arm.privacy.measures and getattr(algorithm, "models_in", tuple) is None:
+    traits = read_traits(algorithm)
+    if arm.privacy.measures and traits.models_in is None:
         expectation = (
             f"privacy attacks need models, but the messages of {format_toml_value(arm.algorithm.name)} are "
             "not models"
@@ -48,7 +50,7 @@ def find_privacy_problems(arm: Arm, algorithm: Any, task: Task) -> Iterator[str]
     if train.full_epochs is not None:
         expectation = f"the duration of a round reveals how many samples a node has, {consequence}"
         yield format_problem("train.full_epochs", train.full_epochs, expectation, "use train.local_steps")
-    if custom_module_name(arm.algorithm.name) is None and getattr(algorithm, "weights", None) == "samples":
+    if custom_module_name(arm.algorithm.name) is None and traits.weights == "samples":
         expectation = f"the weights reveal how many samples a node has, {consequence}"
         yield format_problem("algorithm.weights", "samples", expectation, 'use "equal"')
     statistics = task.statistics() if isinstance(task, PartlyExchanged) else ()

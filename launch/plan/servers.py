@@ -7,12 +7,12 @@ the samples of all nodes. Any other server has no samples.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import fields
 from typing import Any
 
-from decentral.errors import ConfigError, format_problem, format_toml_value
+from decentral.errors import format_problem, format_toml_value
 from decentral.launch.experiment import registry
+from decentral.launch.experiment.algorithm_traits import read_class_traits
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, FragmentSettings
 from decentral.network.model import NetworkModel
@@ -21,19 +21,12 @@ from decentral.network.server_link import ServerLink
 
 def has_server(arm: Arm) -> bool:
     """Return whether the arm's algorithm has a server."""
-    return hasattr(_find_algorithm(arm), "run_server")
+    return read_class_traits(arm.algorithm).run_server is not None
 
 
 def is_centralized(arm: Arm) -> bool:
     """Return whether the arm trains one model on the samples of all nodes."""
-    return has_server(arm) and getattr(_find_algorithm(arm), "centralized", False)
-
-
-def _find_algorithm(arm: Arm) -> type | None:
-    """Return the class of the arm's algorithm, or None if its name is invalid."""
-    with suppress(ConfigError):  # another check reports this error
-        return registry.resolve("algorithm", arm.algorithm.name)
-    return None
+    return has_server(arm) and read_class_traits(arm.algorithm).centralized
 
 
 def drop_unused_settings(arm: Arm) -> Arm:

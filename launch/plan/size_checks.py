@@ -7,6 +7,7 @@ from math import inf, prod
 
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import ConfigError, format_problem
+from decentral.launch.experiment.algorithm_traits import read_traits
 from decentral.launch.experiment.limits import MAX_ROUNDS, MAX_TIMER_EVENTS
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
@@ -119,6 +120,6 @@ def _timers(job: JobSpec) -> Iterator[tuple[str, float, float]]:
         yield "run.test_after", settings.test_after, settings.test_after * round_s
     else:
         yield "run.test_every_s", settings.test_every_s, settings.test_every_s
-    field = getattr(recipe.cls, "volume_every", "")
-    if interval_s := recipe.settings.get(field):
+    field = read_traits(recipe.cls).volume_every
+    if field and (interval_s := recipe.settings.get(field)):
         yield f"algorithm.{field}", interval_s, interval_s

@@ -29,6 +29,7 @@ from decentral.clock.timekeeper import Timekeeper
 from decentral.clock.wall_clock import RealTimeCommunicator, RealTimekeeper
 from decentral.files.event_log import Recorder, Value
 from decentral.fragments import whole_model
+from decentral.launch.experiment.algorithm_traits import read_traits
 from decentral.launch.experiment.robust_rules import RobustRule
 from decentral.launch.experiment.run import JobSpec, WorldSpec
 from decentral.launch.experiment.schema import RunSettings
@@ -239,9 +240,11 @@ class Participant:
             RunFailed: the algorithm returned before its last round, so the node's neighbors would wait
                 forever.
         """
+        run = read_traits(self.algorithm).run_server if self.is_server else self.algorithm.run
+        assert run is not None
         self.communicator.start()
         try:
-            getattr(self.algorithm, "run_server" if self.is_server else "run")(self.node)
+            run(self.node)
         except TimeIsUp:
             self.node.end(early=True)
         except RoundsAreOver:
@@ -317,13 +320,15 @@ def build_participant(
     if privacy is not None and privacy.measures:
         from decentral.privacy.curious_node import CuriousNode
 
+        traits = read_traits(algorithm)
+        assert traits.models_in is not None
         curious = CuriousNode(
             node=node,
             d=sum(workload.sizes),
             seeds=world.seeds,
             every=privacy.every,
-            anonymous=getattr(algorithm, "anonymous", False),
-            decode=getattr(algorithm, "models_in", tuple),
+            anonymous=traits.anonymous,
+            decode=traits.models_in,
             report=communicator.observe,
         )
     new_node = Node(
@@ -357,6 +362,7 @@ def build_participant(
         memory=replay_log,
         curious=curious,
         torch_shapes=world.outline.shapes if workload.learning.torch_model else None,
+        statistics=world.outline.statistics,
         untrained=workload.untrained,
         sends_any_time=is_custom,
     )

@@ -1,0 +1,47 @@
+"""Keep running statistics, such as BatchNorm's, valid when an algorithm changes the model."""
+
+from __future__ import annotations
+
+from math import prod
+
+import numpy as np
+
+from decentral import FloatArray
+from decentral.training.interfaces import Shapes, size_of
+
+
+class RunningStatistics:
+    """The running statistics at the start of a model vector.
+
+    A running statistic is a moving average, so training moves it toward a value instead of adding a step to
+    it. Averages of statistics are valid, but sums of their changes can make a variance negative.
+
+    Args:
+        shapes: the names and shapes of the exchanged tensors that are not trained.
+    """
+
+    def __init__(self, shapes: Shapes = ()) -> None:
+        self.positions = slice(0, size_of(shapes))
+        is_variance = [name.endswith(("_var", ".var", "_variance", ".variance")) for name, _ in shapes]
+        sizes = np.array([prod(shape) for _, shape in shapes], dtype=np.int64)
+        self._variances = np.flatnonzero(np.repeat(is_variance, sizes))
+
+    def copy(self, x: FloatArray) -> FloatArray:
+        """Return a copy of the statistics of the model ``x``."""
+        return x[self.positions].copy()
+
+    def clip_between(self, x: FloatArray, first: FloatArray, second: FloatArray) -> None:
+        """Clip the statistics of ``x``, which has received two concurrent changes.
+
+        ``first`` and ``second`` are the results of each change alone. If both changes have moved a statistic
+        in the same direction, only the larger change remains.
+        """
+        if self.positions.stop:
+            ends = (first[self.positions], second[self.positions])
+            x[self.positions] = np.clip(x[self.positions], np.minimum(*ends), np.maximum(*ends))
+
+    def undo_negative_variances(self, x: FloatArray, before: FloatArray) -> None:
+        """Give each negative variance in ``x`` the value that it has in ``before``."""
+        if self._variances.size:
+            negative = self._variances[x[self._variances] < 0]
+            x[negative] = before[negative]

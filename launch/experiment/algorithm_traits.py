@@ -1,0 +1,95 @@
+"""Declare what an algorithm may define besides ``run``, and what it does to the model vector."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields
+from typing import TYPE_CHECKING, Any
+
+from decentral.errors import ConfigError
+from decentral.launch.experiment import registry
+
+if TYPE_CHECKING:
+    from decentral.launch.experiment.schema import Component
+    from decentral.messages import Message
+    from decentral.node import Node
+
+
+@dataclass(frozen=True, kw_only=True)
+class AlgorithmTraits:
+    """The optional members of an algorithm. Each default applies if the algorithm lacks that member.
+
+    Like any component, an algorithm may also define ``hints``, the advice for keys that it does not have.
+
+    Attributes:
+        synchronous: whether a node waits for all messages of its round.
+        check: raises ``ConfigError`` if the algorithm cannot run on n nodes.
+        needs_equal_training: why all nodes need the same learning rate and number of local steps.
+        request_timeout_s: how long a node waits for a reply. None means that it waits forever.
+        run_server: runs the algorithm's server.
+        centralized: whether the server trains on the samples of all nodes.
+        static: whether the graph is drawn only once by default.
+        active: the number of nodes in the graph, if only some nodes take part in a round.
+        declines_topology: whether ``topology`` is None, so that nodes are meant to use no graph.
+        volume: returns the number of models that a node enqueues per round, given n.
+        volume_every: the setting that holds the period of ``volume``, if the algorithm sends on a timer.
+        irregular_traffic: whether ``volume`` is None, so that the traffic does not follow from the graph.
+        overshoots: whether the algorithm steps beyond the average of the models, as with outer momentum.
+        adds_differences: whether the algorithm adds a difference of two models to a third model.
+        sparsifies: whether the algorithm chooses single values to send, instead of whole fragments.
+        resample: whether the fragments change in every round.
+        weights: how the models are weighted. With ``"samples"``, nodes reveal their numbers of samples.
+        no_mix: why a robust aggregation rule cannot replace the algorithm's mean.
+        models_in: returns the models in received messages. None means that messages are not models.
+        anonymous: whether the sender of a message is hidden from its receiver.
+    """
+
+    synchronous: bool = False
+    check: Callable[[int], None] | None = None
+    needs_equal_training: str | None = None
+    request_timeout_s: float | None = 0.0
+
+    run_server: Callable[[Node], None] | None = None
+    centralized: bool = False
+
+    static: bool = False
+    active: int | None = None
+    declines_topology: bool = False
+
+    volume: Callable[[int], float] | None = None
+    volume_every: str | None = None
+    irregular_traffic: bool = False
+
+    overshoots: bool = False
+    adds_differences: bool = False
+    sparsifies: bool = False
+    resample: bool = False
+    weights: object = None
+    no_mix: str = "does not have the field `mix: Mixer = average`"
+
+    models_in: Callable[[Sequence[Message]], Sequence[Message]] | None = tuple
+    anonymous: bool = False
+
+
+def read_traits(algorithm: object, **settings: Any) -> AlgorithmTraits:
+    """Return the traits of an algorithm. ``settings`` replace its members of the same names."""
+    names = [field.name for field in fields(AlgorithmTraits)]
+    members = {name: getattr(algorithm, name) for name in names if hasattr(algorithm, name)}
+    members["declines_topology"] = getattr(algorithm, "topology", ...) is None
+    members["irregular_traffic"] = getattr(algorithm, "volume", ...) is None
+    return AlgorithmTraits(**members | settings)
+
+
+def read_class_traits(component: Component) -> AlgorithmTraits:
+    """Return the traits that are known before the algorithm is built: its class variables and ``active``.
+
+    An invalid name gives the defaults, because another check reports it.
+    """
+    try:
+        cls = registry.resolve("algorithm", component.name)
+    except ConfigError:
+        return AlgorithmTraits()
+    active = component.settings.get("active")
+    if type(active) is not int or "active" not in registry.init_fields(cls):
+        active = None
+    return read_traits(cls, active=active)
