@@ -50,6 +50,11 @@ class Choco:
     def __post_init__(self) -> None:
         check_undirected(self.topology, "choco", static=True)
 
+    @property
+    def sparsifies(self) -> bool:
+        """Whether a message holds only some of the values."""
+        return self.share < 1
+
     def run(self, node: Node) -> None:
         """Run CHOCO-SGD on one node. With ``share = gamma = 1``, it is equivalent to D-PSGD."""
         full_model = node.fragments()

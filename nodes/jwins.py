@@ -47,6 +47,7 @@ class Jwins:
         "sends only a part of each model and fills in the rest with the receiver's own values"
     )
     volume: ClassVar[None] = None
+    sparsifies: ClassVar[bool] = True
 
     local_steps: int
     topology: Topology

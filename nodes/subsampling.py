@@ -49,6 +49,11 @@ class Subsampling:
         count = max(1, round(self.share * node.d))
         return np.sort(node.shared_rng("subsample", sender, t).choice(node.d, count, replace=False))
 
+    @property
+    def sparsifies(self) -> bool:
+        """Whether a message holds only some of the values."""
+        return self.share < 1
+
     def run(self, node: Node) -> None:
         """Run the algorithm on one node. With ``share = 1``, it is equivalent to D-PSGD."""
         full_model = node.fragments()

@@ -47,6 +47,7 @@ class SwarmSgd:
         "averages only two models at a time, so there is no majority to outvote an attacker"
     )
     static: ClassVar[bool] = True
+    overlaps_exchanges: ClassVar[bool] = True
 
     local_steps: int
     topology: Topology | None = None

@@ -48,6 +48,11 @@ class TopK:
     share: Annotated[float, Gt(0), Le(1)] = 0.1
     accumulate: bool = True
 
+    @property
+    def sparsifies(self) -> bool:
+        """Whether a message holds only some of the values."""
+        return self.share < 1
+
     def run(self, node: Node) -> None:
         """Run the algorithm on one node. With ``share = 1``, it is equivalent to D-PSGD."""
         full_model = node.fragments()

@@ -214,7 +214,7 @@ class FlatModel:
             self._was_edited |= self.snapshot.reset(self._caches, self._ignored_paths)
         self._x.copy_(torch.from_numpy(x))
         for value in self._variances:
-            value.clamp_(min=0)  # AD-PSGD and others add model differences, which can make it negative.
+            value.clamp_(min=0)  # Models that a525c882 has stored can have negative variances.
         for slot in self._slots:
             if not _shares_memory(slot.memory, slot.flat):
                 slot.memory.copy_(slot.flat if slot.memory.is_floating_point() else slot.flat.round())

@@ -35,7 +35,7 @@ class AlgorithmTraits:
         volume_every: the setting that holds the period of ``volume``, if the algorithm sends on a timer.
         irregular_traffic: whether ``volume`` is None, so that the traffic does not follow from the graph.
         overshoots: whether the algorithm steps beyond the average of the models, as with outer momentum.
-        adds_differences: whether the algorithm adds a difference of two models to a third model.
+        overlaps_exchanges: whether a node averages with several partners at once and adds up the changes.
         sparsifies: whether the algorithm chooses single values to send, instead of whole fragments.
         resample: whether the fragments change in every round.
         weights: how the models are weighted. With ``"samples"``, nodes reveal their numbers of samples.
@@ -61,7 +61,7 @@ class AlgorithmTraits:
     irregular_traffic: bool = False
 
     overshoots: bool = False
-    adds_differences: bool = False
+    overlaps_exchanges: bool = False
     sparsifies: bool = False
     resample: bool = False
     weights: object = None

@@ -23,8 +23,8 @@ def find_optimizer_state_problems(arm: Arm, traits: AlgorithmTraits, task: Task)
     is_adaptive = any(not state.spec.signed for state in task.state_tensors)
     if traits.overshoots:
         reason = "extrapolates beyond the average of the models, which would corrupt the optimizer state"
-    elif is_adaptive and traits.adds_differences:
-        reason = "adds differences of models, which would make the optimizer's second moments negative"
+    elif is_adaptive and traits.overlaps_exchanges:
+        reason = "adds up concurrent exchanges, which would make the optimizer's second moments negative"
     elif is_adaptive and traits.sparsifies:
         reason = "sends single values, so the optimizer's moments would no longer match each other"
     else:

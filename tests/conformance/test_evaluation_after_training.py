@@ -113,3 +113,12 @@ def test_merging_at_the_end_is_refused() -> None:
     with pytest.raises(ValidationError) as caught:
         arm(evaluate=AFTER_TRAINING, run={"merge_at_end": True})
     assert "the merged model would never be evaluated" in str(caught.value.errors())
+
+
+@pytest.mark.parametrize("name", ["diloco", "noloco"])
+def test_an_outer_step_that_only_averages_is_evaluated_like_local_sgd(name, tmp_path):
+    tables = {"nodes": 2, "evaluate": AFTER_TRAINING, "run": {"test_after": 1}}
+    outer = run(make_algorithm_arm(name, {"outer_lr": 1, "outer_momentum": 0}, **tables), tmp_path / "outer")
+    expected = read_losses(run(make_algorithm_arm("localsgd", **tables), tmp_path / "local"))
+    assert expected[0][-1] != expected[1][-1], "the nodes' models differ before they average"
+    np.testing.assert_allclose(read_losses(outer), expected, rtol=1e-5)

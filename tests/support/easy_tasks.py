@@ -9,6 +9,8 @@ _rng = np.random.default_rng(0)
 LABELS = np.arange(1200) % 4
 # The inputs are small, so that BatchNorm's variances must fall far below their initial value of 1.
 INPUTS = (0.3 * _rng.normal(size=(4, 16))[LABELS] + 0.15 * _rng.normal(size=(1200, 16))).astype(np.float32)
+# Some nodes never see a rare feature. Adam's second moment stays 0 there, and exposes a wrong aggregation.
+INPUTS[:, 12:] *= _rng.random((1200, 4)) < 0.008
 _SPLITS = {"train": (INPUTS[:960], LABELS[:960]), "test": (INPUTS[960:], LABELS[960:])}
 
 

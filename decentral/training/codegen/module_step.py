@@ -130,7 +130,7 @@ class CompiledModule:
     def _clamp_variances(self, x: FloatArray) -> FloatArray:
         """Return the model vector ``x`` as a contiguous array, with BatchNorm's negative variances set to 0.
 
-        A running variance can become negative when an algorithm adds differences of models.
+        Models that a525c882 has stored can have negative variances.
         """
         x = np.ascontiguousarray(x)
         if any((x[variance] < 0).any() for variance in self._variances):
@@ -270,7 +270,6 @@ class _ModelLayout:
         self._is_trained = [module_tensors[name].requires_grad for name, _ in model.shapes]
         self.statistics = model.statistics
         bounds = zip(model.shapes, pairwise(self._starts), strict=True)
-        # AD-PSGD and other algorithms add differences of models, which can make a variance negative.
         self.variances = [slice(*pair) for (name, _), pair in bounds if name.endswith("running_var")]
         # Force torch's default layout even with one input channel: .view() after a convolution needs it.
         self._values = [

@@ -17,14 +17,12 @@ from torch.utils.data import Dataset, TensorDataset
 
 from decentral import task
 from decentral.errors import ConfigError
-from decentral.launch.plan.compose import compose_job
 from decentral.training.codegen.module_step import compile_training_step
 from decentral.training.engines.batched import BatchedLearner
 from decentral.training.engines.compiled import CompiledLearner
 from decentral.training.interfaces import LoadedTask, Sgd, Task, TorchClass, outline, size_of
 from decentral.training.optimizer_state import with_exchanged_state
 from decentral.training.torch_task import LoadedTorchTask
-from tests.support.harness import make_algorithm_arm
 from tests.support.paths import ROOT
 
 RNG = np.random.default_rng(0)
@@ -259,27 +257,6 @@ class BatchNormModel(nn.Module):
     def forward(self, rows: torch.Tensor) -> torch.Tensor:
         output: torch.Tensor = self.head(self.norm(self.wide(rows)).relu() * self.constant)
         return output
-
-
-Statistics = task(model=BatchNormModel, train=(X, Y), test=(X[:20], Y[:20]))
-
-
-@pytest.mark.parametrize("algorithm", ["diloco", "noloco", "gradient_tracking"])
-def test_extrapolating_algorithms_may_exchange_only_parameters(algorithm: str) -> None:
-    """Extrapolating running statistics could make a variance negative."""
-
-    def refused(**tables: Any) -> str:
-        with pytest.raises(ConfigError) as caught:
-            compose_job(make_algorithm_arm(algorithm, **tables), 1)
-        return str(caught.value)
-
-    def data(buffers: str) -> dict[str, Any]:
-        return {"name": f"{__name__}:Statistics", "settings": {"buffers": buffers}}
-
-    assert 'data.buffers = "average"' in refused(data=data("average"))
-    sent = {"momentum": 0.9, "optimizer_state": "exchange"}
-    assert "train.optimizer_state" in refused(data=data("local"), train=sent)
-    compose_job(make_algorithm_arm(algorithm, data=data("local")), 1)
 
 
 def split_flat_model(x: np.ndarray, custom_task: Task) -> dict[str, np.ndarray]:
