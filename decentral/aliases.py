@@ -198,6 +198,7 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
     },
     "launch.hosts.placement": {"place": ":place_workers", "place_run": ":place_job"},
     "launch.hosts.probe": {
+        "*": "probe",
         "KEPT_S": ":KEEP_UNUSED_S", "Level": ":MemoryCgroup", "MARK": ":ANSWER_PREFIX",
         "PACKAGES": ":RESULT_PACKAGES", "READY": ":READY_FILE", "SHOWN_PORTS": ":MAX_SHOWN_PORTS",
         "absolute": ":absolute_path", "digest": ":hash_files", "distrust": ":find_permission_problem",
@@ -225,8 +226,13 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "seen_data": ":launcher_data_folders",
     },
     "launch.hosts.spread": {"takers": ":find_eligible_hosts", "told": ":describe_spread"},
+    "launch.hosts.imports": {"*": "launch.user_code.imports"},
+    "launch.hosts.needed_code": {"*": "launch.user_code.needed_code"},
+    "launch.hosts.opened_files": {"*": "launch.user_code.opened_files"},
+    "launch.hosts.script_code": {"*": "launch.user_code.script_code"},
     "launch.hosts.user_modules": {
-        "NONE": ":NO_USER_MODULES", "OwnModules": ":UserModules", "add_folders": "launch.hosts.imports",
+        "*": "launch.user_code.user_modules",
+        "NONE": ":NO_USER_MODULES", "OwnModules": ":UserModules", "add_folders": "launch.user_code.imports",
         "admit": ":make_importable", "differences": ":find_changed_modules", "files_of": ":list_module_files",
         "import_here": ":import_user_modules", "locate": ":locate_module",
         "own_modules": ":find_user_modules",

@@ -87,7 +87,7 @@ _WINDOWS_MAX_OPEN_FILES = 8192
 def count_cores() -> int:
     """Return the number of cores that this process can use."""
     if sys.platform == "linux":
-        from decentral.launch.hosts import probe
+        from decentral import probe
 
         return probe.core_count()
     else:
@@ -100,7 +100,7 @@ def collect_local_facts(folder: Path) -> dict[str, Any]:
     The result has the same keys as the facts of a Linux host. The free disk space is measured at ``folder``,
     which need not exist yet.
     """
-    from decentral.launch.hosts import probe
+    from decentral import probe
 
     if sys.platform == "linux":
         return probe.collect_facts(folder)
@@ -299,7 +299,7 @@ def find_permission_problem(path: str, *, own_group: bool = False) -> str | None
 
     On Windows, the result is always None, because access control lists are not inspected.
     """
-    from decentral.launch.hosts import probe
+    from decentral import probe
 
     return probe.find_permission_problem(path, own_group=own_group) if HAS_POSIX_PERMISSIONS else None
 

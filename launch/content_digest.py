@@ -33,8 +33,8 @@ from numpy.lib.npyio import NpzFile
 
 from decentral import AnyArray
 from decentral.launch.experiment.registry import IMPORT_FAILURES
-from decentral.launch.hosts.imports import is_users_module, module_variables
-from decentral.launch.hosts.user_modules import locate_module
+from decentral.launch.user_code.imports import is_users_module, module_variables
+from decentral.launch.user_code.user_modules import locate_module
 
 _CHUNK_SIZE = 1 << 20
 """Number of array elements that are copied at a time."""

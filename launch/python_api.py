@@ -45,10 +45,10 @@ class FinishedRun(Results):
         """
         import numpy as np
 
-        from decentral.launch.hosts.imports import isolate_imports
         from decentral.launch.plan.compose import compose_job
         from decentral.launch.session import reload_experiment
         from decentral.launch.trainers.sample_selection import partition_samples
+        from decentral.launch.user_code.imports import isolate_imports
         from decentral.training.task_operations import operations_of
 
         models = self.models(arm, seed)
@@ -121,13 +121,13 @@ def run(
         RunFailed: a node or host failed.
         Interrupted: the user pressed Ctrl-C or the notebook's interrupt button.
     """
-    from decentral.launch.hosts.imports import isolate_imports
     from decentral.launch.plan.executor_choice import choose_executor, find_hosts
     from decentral.launch.plan.study import load_study_file
     from decentral.launch.progress.display import make_display
     from decentral.launch.run_folder.folder import RunFolder
     from decentral.launch.run_folder.manifest import clear_launcher
     from decentral.launch.session import RunOptions, run_experiment
+    from decentral.launch.user_code.imports import isolate_imports
 
     if threading.current_thread() is not threading.main_thread():
         raise ConfigError("decentral.run handles signals, so it must be called from the main thread")

@@ -18,10 +18,6 @@ from decentral.files.atomic_write import make_write_error
 from decentral.files.event_log import read_json
 from decentral.launch.experiment.registry import IMPORT_FAILURES
 from decentral.launch.experiment.schema import Experiment
-from decentral.launch.hosts.imports import find_user_locations, use_folders
-from decentral.launch.hosts.needed_code import find_package_versions
-from decentral.launch.hosts.opened_files import list_opened_files, watch_opened_files
-from decentral.launch.hosts.user_modules import find_class_names, locate_module
 from decentral.launch.plan.study import build_study
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.watch import read_status
@@ -38,6 +34,10 @@ from decentral.launch.session import (
     read_job_states,
     run_experiment,
 )
+from decentral.launch.user_code.imports import find_user_locations, use_folders
+from decentral.launch.user_code.needed_code import find_package_versions
+from decentral.launch.user_code.opened_files import list_opened_files, watch_opened_files
+from decentral.launch.user_code.user_modules import find_class_names, locate_module
 from decentral.system import link_path
 
 

@@ -25,13 +25,13 @@ from decentral.installed import LACKS_LINKS, PACKAGE, recorded_files
 from decentral.launch.content_digest import UnreadableError, content_digest
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.schema import Arm
-from decentral.launch.hosts.imports import parse_imports
-from decentral.launch.hosts.probe import hash_files, software_versions
 from decentral.launch.hosts.software import list_agent_files
-from decentral.launch.hosts.user_modules import Module, list_module_files, locate_module, named_modules
 from decentral.launch.run_folder.folder import CHECKPOINTS, LOCK_FILE, TUNING
 from decentral.launch.run_folder.input_files import read_input_files, replace_arm_paths
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest
+from decentral.launch.user_code.imports import parse_imports
+from decentral.launch.user_code.user_modules import Module, list_module_files, locate_module, named_modules
+from decentral.probe import hash_files, software_versions
 from decentral.system import SYSTEM_NAME
 
 _IGNORED_SETTINGS: dict[str, Any] = {

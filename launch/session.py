@@ -39,16 +39,9 @@ from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment, arm_folder_names
 from decentral.launch.experiment.sweep import tuned_scenario_notes
 from decentral.launch.hosts.hosts import Hosts
-from decentral.launch.hosts.needed_code import collect_user_code
 from decentral.launch.hosts.remote import ENVIRONMENT, spawn
 from decentral.launch.hosts.requirements import check_facts, check_local_resources
-from decentral.launch.hosts.script_code import record_script_line
 from decentral.launch.hosts.spread import Spread, describe_spread, find_eligible_hosts
-from decentral.launch.hosts.user_modules import (
-    find_changed_modules,
-    find_user_modules,
-    make_recorded_importable,
-)
 from decentral.launch.jobs import JobScheduler, prepare_resume, restart_damaged
 from decentral.launch.plan.data_checks import check_with_data, is_tcp_note, study_notes
 from decentral.launch.plan.engine_choice import (
@@ -83,6 +76,13 @@ from decentral.launch.run_folder.input_files import (
 )
 from decentral.launch.run_folder.launcher_files import top_level_folder
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest, Outcome, get_code_versions
+from decentral.launch.user_code.needed_code import collect_user_code
+from decentral.launch.user_code.script_code import record_script_line
+from decentral.launch.user_code.user_modules import (
+    find_changed_modules,
+    find_user_modules,
+    make_recorded_importable,
+)
 from decentral.system import CAN_FORK, CAN_FORK_AFTER_TORCH, OUTSIDE_TERMINAL, collect_local_facts
 
 if TYPE_CHECKING:

@@ -27,10 +27,10 @@ from decentral.files.atomic_write import write_atomically
 from decentral.files.event_log import read_json
 from decentral.installed import docs_page_path
 from decentral.launch.experiment.registry import custom_module_name, import_custom_class
-from decentral.launch.hosts.imports import add_folders, extend_path, has_module
-from decentral.launch.hosts.user_modules import locate_module
 from decentral.launch.process.exit_diagnosis import describe_exit
 from decentral.launch.progress.display import Progress, View
+from decentral.launch.user_code.imports import add_folders, extend_path, has_module
+from decentral.launch.user_code.user_modules import locate_module
 from decentral.results.compare import COSTS, STATISTICS, summarize_jobs
 from decentral.results.metrics import aggregate_evaluations
 from decentral.results.read import read_run

@@ -20,7 +20,7 @@ import numpy as np
 from decentral import AnyArray
 from decentral.errors import PreflightError
 from decentral.files.names import list_files
-from decentral.launch.hosts.probe import claim_folder, remove_if_owned
+from decentral.probe import claim_folder, remove_if_owned
 from decentral.system import find_c_function, lock_file, retry_while_in_use
 
 

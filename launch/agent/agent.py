@@ -39,16 +39,6 @@ from decentral.launch.agent.launcher_connection import LauncherConnection, run_w
 from decentral.launch.agent.workers import WorkerGroup, now_ms
 from decentral.launch.experiment.pickling import deserialize
 from decentral.launch.experiment.run import WorldSpec
-from decentral.launch.hosts.imports import add_folders
-from decentral.launch.hosts.probe import (
-    NoAddress,
-    absolute_path,
-    collect_facts,
-    cpu_quota,
-    describe_listening,
-    usable_cores,
-)
-from decentral.launch.hosts.user_modules import SEARCH_VARIABLE, import_user_modules
 from decentral.launch.process.event_loop import EventLoop
 from decentral.launch.process.exit_diagnosis import ExitDiagnosis
 from decentral.launch.process.failure import error_report, format_with_traceback
@@ -62,9 +52,19 @@ from decentral.launch.trainers.devices import choose_device
 from decentral.launch.trainers.fingerprint import compute_fingerprint
 from decentral.launch.trainers.local import LocalLearning, load_learning, load_task
 from decentral.launch.trainers.pool import TrainerPoolHandle
+from decentral.launch.user_code.imports import add_folders
+from decentral.launch.user_code.user_modules import SEARCH_VARIABLE, import_user_modules
 from decentral.launch.worker.spawned_worker import JobRecipe
 from decentral.launch.worker.worker import WorkerProcess
 from decentral.launch.worker.workload import build_workload
+from decentral.probe import (
+    NoAddress,
+    absolute_path,
+    collect_facts,
+    cpu_quota,
+    describe_listening,
+    usable_cores,
+)
 from decentral.training.gpu import list_gpus
 from decentral.training.interfaces import LoadedTask
 from decentral.transport.channels import PREAMBLE, Channel

@@ -224,8 +224,8 @@ def _examine_hosts(
     from decentral.launch.executors.cluster import LOCALHOST
     from decentral.launch.hosts import doctor, measured_network
     from decentral.launch.hosts.software import Software
-    from decentral.launch.hosts.user_modules import find_user_modules
     from decentral.launch.plan.plan import check_hosts
+    from decentral.launch.user_code.user_modules import find_user_modules
 
     hosts, name = chosen or LOCALHOST, study.experiment.name
     eligible_hosts = check_hosts(study.jobs, hosts)

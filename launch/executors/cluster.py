@@ -29,11 +29,11 @@ from decentral.launch.hosts.requirements import (
     check_job_on_hosts,
     estimate_memory_bytes,
 )
-from decentral.launch.hosts.user_modules import NO_USER_MODULES, UserModules
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.trainers.devices import limit_inline_jobs
+from decentral.launch.user_code.user_modules import NO_USER_MODULES, UserModules
 from decentral.transport.channels import send_heartbeats
 
 _POLL_INTERVAL_S = 0.5

@@ -19,7 +19,7 @@ import cloudpickle
 
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.schema import Arm
-from decentral.launch.hosts.imports import is_users_module
+from decentral.launch.user_code.imports import is_users_module
 
 
 def dump_script_objects(arms: Iterable[Arm]) -> bytes:

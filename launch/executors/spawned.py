@@ -30,12 +30,8 @@ from decentral.launch.executors.script_objects import dump_script_objects, load_
 from decentral.launch.experiment.pickling import deserialize, serialize
 from decentral.launch.experiment.registry import IMPORT_FAILURES, custom_module_name
 from decentral.launch.experiment.run import JobSpec
-from decentral.launch.hosts.imports import add_folders, is_users_module, module_variables
-from decentral.launch.hosts.needed_code import is_provided
-from decentral.launch.hosts.opened_files import list_opened_files, watch_opened_files
 from decentral.launch.hosts.remote import ENVIRONMENT
 from decentral.launch.hosts.requirements import estimate_memory_bytes
-from decentral.launch.hosts.user_modules import find_user_modules, import_user_modules
 from decentral.launch.process.failure import summarize_error
 from decentral.launch.process.lifecycle import ProgressTable
 from decentral.launch.process.signals import Interruption
@@ -46,6 +42,10 @@ from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.trainers.devices import choose_device, limit_inline_jobs
 from decentral.launch.trainers.fingerprint import warm_up
 from decentral.launch.trainers.local import load_learning, load_task
+from decentral.launch.user_code.imports import add_folders, is_users_module, module_variables
+from decentral.launch.user_code.needed_code import is_provided
+from decentral.launch.user_code.opened_files import list_opened_files, watch_opened_files
+from decentral.launch.user_code.user_modules import find_user_modules, import_user_modules
 from decentral.launch.worker.agent_channel import ProgressReporter
 from decentral.system import INTERRUPT_SIGNALS, read_change_time_ns
 from decentral.training.gpu import list_gpus

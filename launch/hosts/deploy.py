@@ -49,12 +49,12 @@ from decentral.launch.hosts.packages import (
     resolve_dependencies,
     total_file_bytes,
 )
-from decentral.launch.hosts.probe import folder_identity
 from decentral.launch.hosts.requirements import find_version_mismatches
 from decentral.launch.hosts.software import CHECK, SENT_DATA_FOLDER, Software, list_data_folders
 from decentral.launch.hosts.transfer import Files, copy_files
-from decentral.launch.hosts.user_modules import folder_variables
 from decentral.launch.hosts.wheels import DownloadFailed, Platform, WheelDownloader, pin_wheel
+from decentral.launch.user_code.user_modules import folder_variables
+from decentral.probe import folder_identity
 
 T = TypeVar("T")
 

@@ -28,8 +28,8 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.utils import canonicalize_name
 
-from decentral.launch.hosts.imports import module_variables, parse_imports
-from decentral.launch.hosts.user_modules import UserModules, locate_module
+from decentral.launch.user_code.imports import module_variables, parse_imports
+from decentral.launch.user_code.user_modules import UserModules, locate_module
 
 NOT_NEEDED = r"torch/(include|test|share|bin)/(?!torch_shm_manager)|(scipy|sklearn|sympy|networkx)/.*tests/"
 """Matches the paths of package files that are not copied because nothing imports them.

@@ -18,11 +18,11 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from pathlib import Path
 from typing import IO, Any, BinaryIO
 
+from decentral import probe
 from decentral.installed import LINKED_PARENT
-from decentral.launch.hosts import probe
 from decentral.launch.hosts.hosts import Host, HostKind
-from decentral.launch.hosts.probe import absolute_path
-from decentral.launch.hosts.user_modules import folder_variables
+from decentral.launch.user_code.user_modules import folder_variables
+from decentral.probe import absolute_path
 from decentral.system import find_c_function, raise_open_file_limit
 
 _TERM_TIMEOUT_S = 1.0
@@ -247,7 +247,7 @@ class ProbeConnection:
     def ask(
         self, operation: str, timeout_s: float | None = None, content: Iterable[bytes] = (), **request: Any
     ) -> dict[str, Any]:
-        """Call a function of launch/hosts/probe.py on the host, and return the function's result.
+        """Call a function of decentral/probe.py on the host, and return the function's result.
 
         ``operation`` is the name of the function. It receives the keyword arguments ``request`` as one
         dictionary. It can read ``content`` from its standard input.

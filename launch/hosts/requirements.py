@@ -8,11 +8,11 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from decentral import probe
 from decentral.errors import PreflightError
 from decentral.files.atomic_write import make_write_error
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.traffic import calculate_traffic
-from decentral.launch.hosts import probe
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.placement import Placement, place_job
 from decentral.launch.run_folder.checkpoints import NUM_KEPT

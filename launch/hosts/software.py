@@ -28,8 +28,8 @@ from decentral.launch.hosts.packages import (
     resolve_dependencies,
     total_file_bytes,
 )
-from decentral.launch.hosts.probe import hash_files
-from decentral.launch.hosts.user_modules import NO_USER_MODULES, UserModules, list_module_files
+from decentral.launch.user_code.user_modules import NO_USER_MODULES, UserModules, list_module_files
+from decentral.probe import hash_files
 
 LAUNCHER_ONLY = frozenset({"jinja2", "matplotlib", "packaging", "pandas", "pillow", "rich", "typer"})
 """Packages of setup.cfg that hosts do not need, unless a task lists them in ``required_modules``."""

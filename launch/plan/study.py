@@ -18,7 +18,6 @@ from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment, split_sweep_keys
 from decentral.launch.experiment.sweep import expand_draft, tuning_experiment
 from decentral.launch.experiment.traffic import SAMPLED_NODES
-from decentral.launch.hosts.user_modules import make_importable
 from decentral.launch.plan.compose import SharedCache, compose_job
 from decentral.launch.plan.early_stop import find_stop_problems, with_stop_target, without_stopping
 from decentral.launch.plan.part_checks import extract_components, find_component_problems
@@ -32,6 +31,7 @@ from decentral.launch.plan.shared_compute import share_compute_times
 from decentral.launch.plan.size_checks import check_duration, check_messages, check_model
 from decentral.launch.plan.traffic import SAMPLED_FRAGMENTS, estimate_traffic
 from decentral.launch.run_folder.input_files import read_input_files
+from decentral.launch.user_code.user_modules import make_importable
 from decentral.training.interfaces import PartlyExchanged
 from decentral.training.optimizer_state import StateExchangingTask
 from decentral.training.optimizers import check_optimizer

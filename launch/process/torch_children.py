@@ -19,10 +19,10 @@ from typing import Any, NoReturn
 import decentral
 from decentral.breakpoints import refuse_breakpoints
 from decentral.codec import Codec
-from decentral.launch.hosts.imports import add_folders
-from decentral.launch.hosts.user_modules import SEARCH_VARIABLE
 from decentral.launch.process.forking import Child, FromChildT, ToChildT, fork
 from decentral.launch.process.lifecycle import create_memory_file
+from decentral.launch.user_code.imports import add_folders
+from decentral.launch.user_code.user_modules import SEARCH_VARIABLE
 from decentral.transport.channels import Channel
 
 _START = (

@@ -18,10 +18,10 @@ from decentral.files.event_log import read_json
 from decentral.installed import CHECKOUT, PACKAGE
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment
-from decentral.launch.hosts.probe import software_versions
 from decentral.launch.run_folder.checkpoints import Checkpoint
 from decentral.launch.run_folder.folder import JobFolder, RunFolder
 from decentral.launch.run_folder.lost_nodes import LostNode
+from decentral.probe import software_versions
 from decentral.system import HAS_STABLE_HOST_NAME, read_start_ticks
 
 

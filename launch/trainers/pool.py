@@ -29,7 +29,6 @@ from decentral.errors import DecentralError, RunFailed
 from decentral.launch import protocol
 from decentral.launch.experiment.pickling import deserialize
 from decentral.launch.experiment.run import TrainingSpec, WorldSpec
-from decentral.launch.hosts.user_modules import import_user_modules
 from decentral.launch.process.event_loop import EventLoop
 from decentral.launch.process.exit_diagnosis import ExitDiagnosis
 from decentral.launch.process.failure import error_report
@@ -59,6 +58,7 @@ from decentral.launch.trainers.server import Trainer
 from decentral.launch.trainers.slots import Slots
 from decentral.launch.trainers.step_settings import get_step_settings
 from decentral.launch.trainers.trainer_process import run_trainer
+from decentral.launch.user_code.user_modules import import_user_modules
 from decentral.training.engines.batched import MAX_BATCHED_MODELS
 from decentral.training.evaluation_cache import EvaluationCache
 from decentral.training.interfaces import LoadedTask

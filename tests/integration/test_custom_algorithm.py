@@ -14,7 +14,7 @@ import pytest
 from decentral.errors import PreflightError
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.hosts.remote import LocalStarter
-from decentral.launch.hosts.user_modules import Module, UserModules
+from decentral.launch.user_code.user_modules import Module, UserModules
 from tests.support.custom_algorithm import HELPER, write_custom_experiment
 from tests.support.fleets import make_loopback_hosts
 from tests.support.folder_hosts import Lab

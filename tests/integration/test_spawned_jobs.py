@@ -14,11 +14,11 @@ import pytest
 
 from decentral.launch.executors import spawned
 from decentral.launch.executors.spawned import SpawningExecutor
-from decentral.launch.hosts.opened_files import watch_opened_files
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.process.signals import Interruption
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.run_folder.manifest import Job
+from decentral.launch.user_code.opened_files import watch_opened_files
 from tests.support.harness import SilentDisplay, arm, header, run
 from tests.support.slow_task import make_slow_data
 from tests.support.spawned_targets import Counting

@@ -17,7 +17,7 @@ import pytest
 from decentral.launch.hosts.deploy import HostPaths, RemoteStarter
 from decentral.launch.hosts.hosts import Host, HostKind, Ssh
 from decentral.launch.hosts.software import Software
-from decentral.launch.hosts.user_modules import NO_USER_MODULES, UserModules
+from decentral.launch.user_code.user_modules import NO_USER_MODULES, UserModules
 
 SSH = """
 import os, sys

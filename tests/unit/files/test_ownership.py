@@ -12,11 +12,10 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from decentral import AnyArray
+from decentral import AnyArray, probe
 from decentral.data import storage
 from decentral.errors import ConfigError, PreflightError
 from decentral.launch.cli import app
-from decentral.launch.hosts import probe
 from decentral.launch.run_folder.folder import PrivateFolder
 from decentral.results.export import export_decentralizepy
 from decentral.results.report import write_report

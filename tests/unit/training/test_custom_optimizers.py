@@ -20,9 +20,9 @@ import decentral
 from decentral.errors import ConfigError
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.experiment.document import validate_arm
-from decentral.launch.hosts.user_modules import named_modules
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.plan.engine_choice import choose_engines
+from decentral.launch.user_code.user_modules import named_modules
 from decentral.training.interfaces import Sgd, TorchClass
 from decentral.training.optimizers import Optimizer, check_optimizer, get_schedule
 from tests.support import custom_training as user

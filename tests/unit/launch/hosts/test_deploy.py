@@ -19,9 +19,9 @@ from decentral.errors import PreflightError
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.hosts.deploy import HostPaths, RemoteStarter
 from decentral.launch.hosts.hosts import Host, Hosts, Ssh
-from decentral.launch.hosts.probe import find_permission_problem
 from decentral.launch.hosts.remote import AGENT
 from decentral.launch.hosts.software import CHECK, LAUNCHER_ONLY, Software
+from decentral.probe import find_permission_problem
 from tests.support.folder_hosts import BARE_PYTHON, Lab, checkout, lab
 from tests.support.harness import make_algorithm_arm, run
 from tests.support.paths import ROOT

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from decentral.launch.hosts import probe
+from decentral import probe
 from decentral.launch.hosts.deploy import CODE, PACKAGES, DeploymentPlan, plan_host
 from decentral.launch.hosts.doctor import (
     Findings,

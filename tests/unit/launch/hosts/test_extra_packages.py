@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
+from decentral import probe
 from decentral.errors import PreflightError
-from decentral.launch.hosts import probe
 from decentral.launch.hosts.deploy import HostPaths, plan_host
 from decentral.launch.hosts.hosts import Host, Slurm
 from decentral.launch.hosts.software import Software
-from decentral.launch.hosts.user_modules import UserModules, find_user_modules, locate_module
+from decentral.launch.user_code.user_modules import UserModules, find_user_modules, locate_module
 from tests.support.folder_hosts import Lab, checkout, lab
 from tests.support.harness import make_algorithm_arm
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from decentral.launch.hosts import probe
-from decentral.launch.hosts.probe import collect_facts, memory_available
+from decentral import probe
+from decentral.probe import collect_facts, memory_available
 
 GIB = 1 << 30
 CGROUP_V1_MOUNT = "36 25 0:31 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n"

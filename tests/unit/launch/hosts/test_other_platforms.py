@@ -19,8 +19,8 @@ from decentral.errors import ConfigError, PreflightError
 from decentral.launch.experiment.pickling import deserialize, serialize
 from decentral.launch.hosts.deploy import HostPaths
 from decentral.launch.hosts.hosts import KINDS
-from decentral.launch.hosts.user_modules import UserModules
 from decentral.launch.hosts.wheels import Platform, WheelDownloader
+from decentral.launch.user_code.user_modules import UserModules
 from tests.support.folder_hosts import Lab, checkout, lab
 from tests.support.other_platform import (
     MAC,

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from decentral.launch.hosts.probe import check_permissions, find_status_problem
-from decentral.launch.hosts.user_modules import Module, UserModules
+from decentral.launch.user_code.user_modules import Module, UserModules
+from decentral.probe import check_permissions, find_status_problem
 from tests.support.folder_hosts import Lab, checkout, lab
 
 __all__ = ["checkout", "lab"]

@@ -14,8 +14,8 @@ from decentral.errors import ConfigError, PreflightError
 from decentral.launch.experiment.document import read_experiment
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.experiment.sweep import expand_draft
-from decentral.launch.hosts import user_modules
 from decentral.launch.plan.study import build_study, load_study_file
+from decentral.launch.user_code import user_modules
 from tests.support.custom_algorithm import ALGORITHM, EXPERIMENT, HELPER, write_custom_experiment
 from tests.support.folder_hosts import Lab, checkout, lab
 

@@ -7,7 +7,7 @@ from pathlib import PureWindowsPath
 import pytest
 
 from decentral.errors import ConfigError
-from decentral.launch.hosts.needed_code import _find_common_folder, _is_beside
+from decentral.launch.user_code.needed_code import _find_common_folder, _is_beside
 
 
 @pytest.mark.parametrize(

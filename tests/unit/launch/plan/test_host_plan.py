@@ -344,7 +344,7 @@ class TestLauncher:
     def test_launcher_needs_memory_only_if_it_runs_the_nodes(
         self, tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("decentral.launch.hosts.probe.memory_available", lambda: AGENT_BYTES)
+        monkeypatch.setattr("decentral.probe.memory_available", lambda: AGENT_BYTES)
         with pytest.raises(PreflightError, match=r"8 nodes of arm .* 600 MiB are free"):
             check_local_resources(load_study_file(tiny).jobs, tmp_path)
         check_local_resources(load_study_file(tiny).jobs, tmp_path, on_hosts=True)
@@ -355,6 +355,6 @@ class TestLauncher:
         def disk_usage(path: Path) -> Any:
             return SimpleNamespace(free=REPORT_BYTES)
 
-        monkeypatch.setattr("decentral.launch.hosts.probe.shutil.disk_usage", disk_usage)
+        monkeypatch.setattr("decentral.probe.shutil.disk_usage", disk_usage)
         with pytest.raises(PreflightError, match="has 10 MiB free"):
             check_local_resources(load_study_file(tiny).jobs, tmp_path, on_hosts=True)

@@ -24,15 +24,15 @@ from decentral.files.event_log import read_json
 from decentral.installed import is_installed
 from decentral.launch.experiment.registry import IMPORT_FAILURES, custom_module_name, resolve
 from decentral.launch.experiment.schema import Arm
-from decentral.launch.hosts.imports import (
+from decentral.launch.run_folder.code_copies import CODE_FOLDER, read_user_code
+from decentral.launch.user_code.imports import (
     find_loaded_modules,
     list_experiment_folders,
     search_order,
     use_folders,
 )
-from decentral.launch.hosts.opened_files import watch_opened_files
-from decentral.launch.hosts.probe import check_permissions, hash_files
-from decentral.launch.run_folder.code_copies import CODE_FOLDER, read_user_code
+from decentral.launch.user_code.opened_files import watch_opened_files
+from decentral.probe import check_permissions, hash_files
 from decentral.system import HAS_POSIX_PERMISSIONS
 
 SEARCH_VARIABLE = "DECENTRAL_MODULES"

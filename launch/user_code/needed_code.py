@@ -21,12 +21,12 @@ from decentral.data.storage import cache_folder, data_folder
 from decentral.errors import ConfigError, PreflightError
 from decentral.installed import OWN_FOLDERS, is_installed
 from decentral.launch.experiment.schema import Arm
-from decentral.launch.hosts.imports import find_user_locations, module_variables, search_order
-from decentral.launch.hosts.opened_files import OpenedFile, list_opened_files
-from decentral.launch.hosts.script_code import extract_script
-from decentral.launch.hosts.user_modules import find_class_names
 from decentral.launch.run_folder.code_copies import OmittedFile, UserCode
 from decentral.launch.run_folder.input_files import list_input_files
+from decentral.launch.user_code.imports import find_user_locations, module_variables, search_order
+from decentral.launch.user_code.opened_files import OpenedFile, list_opened_files
+from decentral.launch.user_code.script_code import extract_script
+from decentral.launch.user_code.user_modules import find_class_names
 
 MAX_OPENED_BYTES = 10 * 2**20
 """The largest total size of the copied files that the user's modules open themselves."""
