@@ -25,6 +25,8 @@ KM_PER_MS = 200.0
 EARTH_RADIUS_KM = 6371.0
 HALF_EARTH_KM = 20_037.5
 """The largest possible distance between two places on Earth."""
+_MAX_UNITLESS_MBPS = 1e6
+"""A larger bandwidth without a unit is probably in bit/s."""
 
 
 class _Quantity(NamedTuple):
@@ -199,6 +201,12 @@ def _read_link_values(
             if unit is not None and key.endswith(unit):
                 unit = name[-len(unit) :]  # Mbps is not MBps
             values.append(parse_quantity(data[name], unit, quantity, f"the link {i} - {j}: {name}"))
+            has_unit = unit is not None or str(data[name]).strip()[-1].isalpha()
+            if quantity is LINK_BANDWIDTH and not has_unit and values[-1] > _MAX_UNITLESS_MBPS:
+                raise ConfigError(
+                    f"the link {i} - {j}: {name} = {values[-1]:,.0f} is too high for the default unit, "
+                    f"Mbit/s; name the attribute {name}_bps if it is in bit/s, or else {name}_mbps"
+                )
     if values and missing:
         problem = (
             f"{len(missing)} of {len(links)} links have no {quantity.names[0]}, for example the link "
