@@ -176,7 +176,8 @@ class LeafTask(ConvNetTask):
                 return files
         raise DataError(
             f"{self._name}: there are no JSON files in {' or '.join(map(str, folders))}; generate them with"
-            f" `./preprocess.sh -s niid --sf 1.0 -t sample` in data/{self._name} of"
+            f" `./preprocess.sh -s niid --sf 1.0 -t sample --smplseed 1 --spltseed 1`"
+            f" in data/{self._name} of"
             f" https://github.com/TalwalkarLab/leaf, and put them there or set data.{split}_dir"
             " (docs/datasets.md)"
         )

@@ -63,3 +63,11 @@ def test_the_reddit_task_reads_leafs_files(tmp_path: Path) -> None:
     assert loaded.examples.groups.tolist() == [0, 0, 1, 1]
     assert size_of(task.shapes()) == 4_317_895  # DecentralizePy's Reddit.RNN at commit a5d46be
     assert np.isfinite(loaded.evaluate(loaded.initial(0), "test")["loss"])
+
+
+def test_the_leaf_commands_are_seeded_and_work_with_a_current_pillow() -> None:
+    page = (ROOT / "docs" / "datasets.md").read_text(encoding="utf-8")
+    commands = [line for line in page.splitlines() if line.startswith("./preprocess.sh")]
+    assert commands
+    assert all("--smplseed" in line and "--spltseed" in line for line in commands)
+    assert "Image.LANCZOS" in page
