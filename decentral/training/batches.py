@@ -38,6 +38,7 @@ class DataSplit:
         read: returns the inputs and labels at given positions. If set, training calls it for every batch
             instead of indexing the arrays, so that random augmentations are drawn again.
         ignored: the label that the loss ignores.
+        is_augmented: whether ``inputs`` holds one draw of a random augmentation.
     """
 
     inputs: AnyArray
@@ -46,6 +47,7 @@ class DataSplit:
     groups: IntArray | None = None
     read: ReadBatch | None = None
     ignored: int = IGNORED_LABEL
+    is_augmented: bool = False
 
     def __len__(self) -> int:
         """Return the number of samples in the split."""

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from decentral import FloatArray, IntArray
     from decentral.messages import Message
+    from decentral.training.batches import DataSplit
     from decentral.training.evaluation_cache import EvaluationCache
     from decentral.training.interfaces import Learner, LoadedTask, Scores, Sgd, Split
     from decentral.training.losses_and_metrics import UndefinedMetric
@@ -51,6 +52,11 @@ class TaskOperations(ABC):
     is_torch_model: bool = False
     recomputes_statistics: bool = False
     evaluation_batch: int | None = None
+
+    @property
+    def stored_splits(self) -> tuple[DataSplit, ...]:
+        """The training and test samples, or nothing if the task stores its data in another form."""
+        return ()
 
     @property
     def has_classes(self) -> bool:

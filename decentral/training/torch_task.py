@@ -183,6 +183,11 @@ class LoadedTorchTask(TaskOperations):
         return Examples(count=len(train), labels=train.classes, groups=train.groups)
 
     @property
+    def stored_splits(self) -> tuple[DataSplit, ...]:
+        """The training and test samples."""
+        return self._splits["train"], self._splits["test"]
+
+    @property
     def has_classes(self) -> bool:
         """Whether the target of every sample is a single class."""
         return self._splits["train"].has_classes

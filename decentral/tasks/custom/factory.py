@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from weakref import WeakValueDictionary
 
 import torch
 from torch import nn
 
 from decentral.errors import ConfigError
+from decentral.tasks.custom.several_inputs import accept_several_inputs
 from decentral.tasks.custom.user_errors import explain_user_errors
 from decentral.training.flat_model import ModuleBuilder, module_mode
 from decentral.training.inspection.python_state import Snapshot, memory_groups
@@ -26,12 +27,18 @@ class ModuleFactory:
     Args:
         model: the user's function or class.
         example: returns a batch for the given module. Lazy layers take their sizes from this batch.
+        input_names: the names of the input columns, if the data has named columns.
 
     Raises:
         ConfigError: ``model`` is not a function or class.
     """
 
-    def __init__(self, model: ModuleBuilder, example: Callable[[nn.Module], torch.Tensor]) -> None:
+    def __init__(
+        self,
+        model: ModuleBuilder,
+        example: Callable[[nn.Module], torch.Tensor],
+        input_names: Sequence[str] = (),
+    ) -> None:
         if isinstance(model, nn.Module) or not callable(model):
             advice = "pass the function that creates the module, such as model=make_model"
             raise ConfigError(
@@ -39,6 +46,7 @@ class ModuleFactory:
                 f"needs a new module; {advice}"
             )
         self._model, self._example = model, example
+        self._input_names = input_names
         reachable = Snapshot({"model": model})
         self._generators = [*reachable.generators.values()]
         self._globals = [value for _, value in reachable.unregistered]
@@ -57,6 +65,8 @@ class ModuleFactory:
         if isinstance(module, nn.Module) and module.training:
             module.train()  # an override of train() may freeze parameters
         self._check(module)
+        if len(self._input_names) > 1:
+            accept_several_inputs(module, self._input_names)
         module.cpu()  # The model is checked on the CPU, and only train.device decides where it trains.
         if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
             with (

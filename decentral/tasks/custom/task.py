@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, Literal, NamedTuple
@@ -13,10 +13,13 @@ import torch
 from decentral import AnyArray
 from decentral.breakpoints import run_trial
 from decentral.errors import ConfigError
+from decentral.tasks.custom.class_names import check_class_names
 from decentral.tasks.custom.factory import ModuleFactory
 from decentral.tasks.custom.objective import Objective, choose_objective, evenly_spaced_indices
-from decentral.tasks.custom.user_data import read_split, with_client_ids
+from decentral.tasks.custom.several_inputs import PackedSplit, augment_first_input, unpack_inputs
+from decentral.tasks.custom.user_data import read_split, with_client_ids, with_unaugmented
 from decentral.tasks.custom.user_errors import explain_user_errors
+from decentral.training.augmentation import PerSample, is_torchvision_transform
 from decentral.training.batches import IGNORED_LABEL, DataSplit, Prepare
 from decentral.training.flat_model import ModuleBuilder, build_module, get_checked_tensors, named_tensors
 from decentral.training.inspection.findings import Findings
@@ -81,8 +84,10 @@ def task(
     higher_is_better: bool | None = None,
     prepare: Prepare | None = None,
     augment: Prepare | None = None,
+    augment_sample: Prepare | None = None,
+    train_unaugmented: Any = None,
     owners: tuple[Any, Any] | None = None,
-    columns: tuple[str, str] | None = None,
+    columns: Sequence[str] | None = None,
 ) -> type[Task]:
     """Create a task from your own PyTorch model and data.
 
@@ -112,26 +117,43 @@ def task(
         prepare: a function that converts a batch of inputs, as they are stored in ``train`` and ``test``,
             into the module's input. By default, floating-point inputs are converted to the dtype of the
             parameters, and integers to int64, as embedding layers expect.
-        augment: a function that transforms the result of ``prepare`` during training. It may draw random
-            numbers.
+        augment: a function that transforms a whole batch after ``prepare``, during training. It may draw
+            random numbers. A torchvision transform is called once for each sample.
+        augment_sample: like ``augment``, but the function gets one sample at a time, without a batch axis.
+        train_unaugmented: the samples of ``train`` in the same order, but without random transforms.
+            Validation and the privacy attacks use them.
         owners: a pair of sequences with the client ID (such as the user or writer) of every sample in
             ``train`` and in ``test``. The IDs can have any type.
-        columns: the names of the input column and the target column, for data with named columns.
+        columns: the names of the input columns and then of the target column, for data with named columns.
+            With several inputs, ``prepare`` and the augmentation apply to the first input.
 
     Returns:
         A task class with the settings ``exchange`` and ``buffers``. Creating an instance raises
             ``ConfigError`` if the model does not fit the data.
     """
     arguments = dict(locals())
+    input_names = tuple(columns or ())[:-1]
+    augment = _choose_augmentation(augment, augment_sample)
 
     @cache
     def read() -> dict[Split, DataSplit]:
-        return _read_splits(
-            {"train": train, "test": test}, columns, owners, getattr(loss, "ignore_index", IGNORED_LABEL)
-        )
+        datasets = {"train": train, "test": test}
+        if train_unaugmented is not None:
+            datasets["train_unaugmented"] = train_unaugmented
+        return _read_splits(datasets, columns, owners, getattr(loss, "ignore_index", IGNORED_LABEL))
 
     def prepare_for(module: torch.nn.Module) -> Prepare:
-        return allow_any_device(prepare) or partial(_convert_inputs, dtype=next(module.parameters()).dtype)
+        convert = partial(_convert_inputs, dtype=next(module.parameters()).dtype)
+        prepare_first: Prepare = allow_any_device(prepare) or convert
+        if isinstance(samples := read()["train"], PackedSplit):
+            return partial(unpack_inputs, samples.layout, prepare_first, convert)
+        return prepare_first
+
+    def get_augmentation() -> Prepare | None:
+        augment_first: Prepare | None = allow_any_device(augment)
+        if augment_first is not None and len(input_names) > 1:
+            return partial(augment_first_input, augment_first)
+        return augment_first
 
     @cache
     def get_inspection() -> _Inspection:
@@ -141,7 +163,7 @@ def task(
 
     def try_batch_sizes() -> _Inspection:
         factory = ModuleFactory(
-            model, lambda module: prepare_for(module)(_example_batch(read()["train"].inputs, 2))
+            model, lambda module: prepare_for(module)(_example_batch(read()["train"].inputs, 2)), input_names
         )
         errors = []
         for size in _TRIAL_BATCH_SIZES:
@@ -161,7 +183,7 @@ def task(
         parameters = {name: value for name, value in module.named_parameters() if value.requires_grad}
         get_checked_tensors(module, _shapes(parameters))
         prepare_batch = prepare_for(module)
-        augment_batch = allow_any_device(augment)
+        augment_batch = get_augmentation()
         snapshot = Snapshot({"model": module, "loss": loss, "prepare": prepare, "augment": augment})
         try:
             with RngScope():
@@ -242,7 +264,7 @@ def task(
                 task=self,
                 recomputes=self.buffers == "recompute" and bool(inspection.statistics),
                 prepare=inspection.prepare,
-                augment=allow_any_device(augment),
+                augment=get_augmentation(),
                 batch=inspection.batch,
                 loss=inspection.objective.loss,
                 metrics=inspection.objective.metrics,
@@ -263,15 +285,37 @@ def forget_inspections() -> None:
         find.cache_clear()
 
 
+def _choose_augmentation(augment: Prepare | None, augment_sample: Prepare | None) -> Prepare | None:
+    """Return the function that augments a batch, or None if the task has no augmentation."""
+    if augment is None:
+        return None if augment_sample is None else PerSample(augment_sample)
+    if augment_sample is not None:
+        raise ConfigError("the task has both augment and augment_sample; combine them in one function")
+    return PerSample(augment, keeps_batch_axis=True) if is_torchvision_transform(augment) else augment
+
+
 def _read_splits(
-    datasets: Mapping[Split, Any],
-    columns: tuple[str, str] | None,
+    datasets: Mapping[str, Any],
+    columns: Sequence[str] | None,
     owners: tuple[Any, Any] | None,
     ignored: int,
 ) -> dict[Split, DataSplit]:
-    splits = {
-        split: replace(read_split(split, data, columns), ignored=ignored) for split, data in datasets.items()
+    check_class_names(datasets, columns[-1] if columns else None)
+    read = {
+        name: replace(read_split(name, data, columns), ignored=ignored) for name, data in datasets.items()
     }
+    layouts = {
+        name: each.layout if isinstance(each, PackedSplit) else "one input" for name, each in read.items()
+    }
+    for name, layout in layouts.items():
+        if layout != layouts["train"]:
+            raise ConfigError(
+                f"columns: a sample of train has {layouts['train']}, but a sample of {name} has {layout}; "
+                "give each input column the same shape and type in both"
+            )
+    splits: dict[Split, DataSplit] = {"train": read["train"], "test": read["test"]}
+    if "train_unaugmented" in read:
+        splits["train"] = with_unaugmented(read["train"], read["train_unaugmented"])
     if len({samples.labels.dtype for samples in splits.values()}) > 1:
         raise ConfigError(
             "one of train and test has integer targets (classes), but the other has floating-point targets; "

@@ -15,6 +15,7 @@ import psutil
 
 from decentral import AnyArray, IntArray
 from decentral.errors import ConfigError
+from decentral.tasks.custom.several_inputs import SeveralInputs, pack_inputs
 from decentral.tasks.custom.user_errors import explain_user_errors
 from decentral.training.batches import DataSplit
 from decentral.training.inspection.python_state import Snapshot, fingerprint
@@ -25,7 +26,7 @@ _REREAD_SAMPLES = 200
 _SAME_SHAPE = "all samples must be arrays of numbers with the same shape, so pad them to one size"
 
 
-def read_split(split: Split, data: Any, columns: tuple[str, str] | None) -> DataSplit:
+def read_split(split: str, data: Any, columns: Sequence[str] | None) -> DataSplit:
     """Read one split of the user's data into memory.
 
     Targets become int64 or float32, and floating-point inputs become float32.
@@ -36,7 +37,8 @@ def read_split(split: Split, data: Any, columns: tuple[str, str] | None) -> Data
             if data.format["type"] == "custom":  # a transform produces the samples
                 data = _TransformedDataset(split, data, columns)
             else:
-                data = data.with_format("numpy")
+                # In the torch format, images have their channels first.
+                data = data.with_format("torch" if data.format["type"] == "torch" else "numpy")
                 _check_memory(split, data[0].values(), len(data))
                 data = data[:]  # reading sample by sample takes a hundred times as long
         if isinstance(data, Mapping):
@@ -48,14 +50,36 @@ def read_split(split: Split, data: Any, columns: tuple[str, str] | None) -> Data
             _check_memory(split, data[0] if isinstance(data[0], tuple | list) else (), len(data))
             inputs, targets = _unzip_samples(split, [data[index] for index in range(len(data))])
             used_generators = [each for each in snapshot.changed() if each.path in snapshot.generators]
-            if split == "train" and (
+            if split != "test" and (
                 used_generators or rng_fingerprint() != before or _reads_differently(data, inputs)
             ):
                 read = partial(_read_again, data)
-        return replace(
-            _create_split(split, _to_array(split, "inputs", inputs), _to_array(split, "targets", targets)),
-            read=read,
+        return replace(_convert_samples(split, inputs, targets), read=read, is_augmented=read is not None)
+
+
+def _convert_samples(split: str, inputs: Any, targets: Any) -> DataSplit:
+    """Return the user's inputs and targets as a ``DataSplit``."""
+    if isinstance(inputs, list) and inputs and isinstance(inputs[0], SeveralInputs):
+        inputs = SeveralInputs(zip(*inputs, strict=True))
+    if not isinstance(inputs, SeveralInputs):
+        return _create_split(split, _to_array(split, "inputs", inputs), _to_array(split, "targets", targets))
+    columns = [_convert_samples(split, column, targets) for column in inputs]
+    return pack_inputs([column.inputs for column in columns], columns[0].labels)
+
+
+def with_unaugmented(train: DataSplit, unaugmented: DataSplit) -> DataSplit:
+    """Return a split that trains on ``train`` and is evaluated on ``unaugmented``."""
+    if unaugmented.is_augmented:
+        raise ConfigError("train_unaugmented draws random numbers; give it the transform of the test data")
+    advice = "pass the same samples in the same order"
+    if len(train) != len(unaugmented):
+        raise ConfigError(
+            f"train has {len(train)} samples, but train_unaugmented has {len(unaugmented)}; {advice}"
         )
+    # An augmentation may change other kinds of targets, such as segmentation masks.
+    if train.has_classes and not np.array_equal(train.labels, unaugmented.labels):
+        raise ConfigError(f"train and train_unaugmented have different labels; {advice}")
+    return replace(unaugmented, read=train.read or train.read_batch)
 
 
 def _reads_differently(data: Any, inputs: Sequence[Any]) -> bool:
@@ -71,10 +95,12 @@ def _reads_differently(data: Any, inputs: Sequence[Any]) -> bool:
 
 
 def _image_to_array(sample: Any) -> Any:
+    if isinstance(sample, SeveralInputs):
+        return [*map(_image_to_array, sample)]
     return np.asarray(sample) if hasattr(sample, "__array_interface__") else sample  # such as a PIL image
 
 
-def _to_array(split: Split, name: str, values: Any) -> AnyArray:
+def _to_array(split: str, name: str, values: Any) -> AnyArray:
     """Convert ``values``, which are all inputs or all targets of a dataset split, to one NumPy array."""
     if hasattr(values, "detach"):  # a tensor, which may be part of an autograd graph
         values = values.detach()
@@ -106,7 +132,7 @@ def _to_array(split: Split, name: str, values: Any) -> AnyArray:
     return array
 
 
-def _check_same_shape(split: Split, name: str, samples: Sequence[Any]) -> None:
+def _check_same_shape(split: str, name: str, samples: Sequence[Any]) -> None:
     """Raise a ``ConfigError`` unless all ``samples`` are arrays of numbers with one shape."""
     first = None
     for index, sample in enumerate(samples):
@@ -124,17 +150,16 @@ def _check_same_shape(split: Split, name: str, samples: Sequence[Any]) -> None:
             raise ConfigError(f"{split} has {name} of shape {shapes}; {_SAME_SHAPE}")
 
 
-def _select_columns(
-    split: Split, data: Mapping[str, Any], columns: tuple[str, str] | None
-) -> tuple[Any, Any]:
-    """Return the input column and the target column of data with named columns."""
-    if columns is None or not set(columns) <= set(data):
+def _select_columns(split: str, data: Mapping[str, Any], columns: Sequence[str] | None) -> tuple[Any, Any]:
+    """Return the input columns and the target column of data with named columns."""
+    if columns is None or len(columns) < 2 or not set(columns) <= set(data):
         description = "not given" if columns is None else f"{columns}"
         raise ConfigError(
-            f"columns: {description}; pass columns=(inputs, targets) with two of the columns of {split}, "
-            f"which are {', '.join(data)}"
+            f"columns: {description}; pass columns=(inputs, targets) with two or more of the columns of "
+            f"{split}, which are {', '.join(data)}"
         )
-    return data[columns[0]], data[columns[1]]
+    *inputs, targets = (data[name] for name in columns)
+    return (inputs[0] if len(inputs) == 1 else SeveralInputs(inputs)), targets
 
 
 class _TransformedDataset:
@@ -143,10 +168,10 @@ class _TransformedDataset:
     Args:
         split: the name of the split, for error messages.
         data: the dataset.
-        columns: the names of the input column and the target column in the transform's output.
+        columns: the names of the input columns and the target column in the transform's output.
     """
 
-    def __init__(self, split: Split, data: Any, columns: tuple[str, str] | None) -> None:
+    def __init__(self, split: str, data: Any, columns: Sequence[str] | None) -> None:
         self._split, self._data, self._columns = split, data, columns
 
     def __len__(self) -> int:
@@ -163,13 +188,11 @@ def _read_again(data: Any, indices: IntArray) -> tuple[AnyArray, AnyArray]:
         The inputs and the targets.
     """
     inputs, targets = _unzip_samples("train", [data[int(index)] for index in indices])
-    samples = _create_split(
-        "train", _to_array("train", "inputs", inputs), _to_array("train", "targets", targets)
-    )
+    samples = _convert_samples("train", inputs, targets)
     return samples.inputs, samples.labels
 
 
-def _check_memory(split: Split, first: Iterable[Any], count: int) -> None:
+def _check_memory(split: str, first: Iterable[Any], count: int) -> None:
     """Raise ``ConfigError`` if a dataset with ``count`` samples would not fit into memory.
 
     The size of a sample is estimated from ``first``, which holds the arrays of the first sample.
@@ -186,7 +209,7 @@ def _check_memory(split: Split, first: Iterable[Any], count: int) -> None:
         )
 
 
-def _unzip_samples(split: Split, items: list[Any]) -> Iterator[list[Any]]:
+def _unzip_samples(split: str, items: list[Any]) -> Iterator[list[Any]]:
     """Split a list of (input, target) pairs into a list of inputs and a list of targets."""
     if not isinstance(items[0], tuple | list) or len(items[0]) != 2:
         problem = f"{split}[0] is a {type(items[0]).__name__}, but each sample must be a pair"
@@ -194,7 +217,7 @@ def _unzip_samples(split: Split, items: list[Any]) -> Iterator[list[Any]]:
     return map(list, zip(*items, strict=True))
 
 
-def _create_split(split: Split, inputs: AnyArray, targets: AnyArray) -> DataSplit:
+def _create_split(split: str, inputs: AnyArray, targets: AnyArray) -> DataSplit:
     """Validate the inputs and targets, convert their types, and return them as a ``DataSplit``."""
     if inputs.ndim == 0 or targets.ndim == 0 or len(inputs) != len(targets):
         raise ConfigError(

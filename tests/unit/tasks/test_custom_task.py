@@ -103,7 +103,7 @@ class FakeHuggingFaceDataset:
         self.columns, self.format = columns, {"type": None, "format_kwargs": {}} | kind
 
     def __len__(self) -> int:
-        return len(self.columns["x"])
+        return len(self.columns["y"])
 
     def __getitem__(self, key: Any) -> dict[str, Any]:
         rows = key if isinstance(key, slice) else slice(key, key + 1)
