@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
-from decentral.errors import Interrupted, PreflightError, RunFailed
+from decentral.errors import ConfigError, Interrupted, PreflightError, RunFailed
 from decentral.files.atomic_write import make_write_error, sync_path
 from decentral.files.integrity import check_job, sync_job
 from decentral.launch.executors.executor import Executor
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.requirements import check_writable
 from decentral.launch.plan.durations import estimate_rounds
+from decentral.launch.plan.sample_notes import describe_unseeded_data
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.job_length import JobLength
@@ -251,6 +253,30 @@ def _combine_failures(failed: Sequence[tuple[Job, Outcome]], started: int) -> Ou
         first,
         cause=f"{first.cause or 'the cause is unknown'}\n{len(failed)} of {started} jobs failed: {names}",
     )
+
+
+def check_same_data(jobs: Sequence[Job], entries: Sequence[Mapping[str, Any]], display: Progress) -> None:
+    """Raise ``ConfigError`` if a resume would keep results that ``jobs`` have computed on other data.
+
+    ``entries`` lists the jobs in the run's manifest. Earlier releases stored no fingerprint there, so their
+    runs only get a warning if the data is unseeded.
+    """
+    unknown: dict[str, JobSpec] = {}
+    for job in jobs:
+        entry = entries[job.number]
+        if "data_fingerprint" not in entry:
+            unknown[job.arm.data.name] = job.spec
+        elif entry["data_fingerprint"] != job.data_fingerprint and (
+            entry["state"] == "done" or find_latest_checkpoint(job.folder)[0] is not None
+        ):
+            raise ConfigError(
+                f"the run cannot be resumed, because the data of {job.arm.data.name} has changed since "
+                f"{job.spec.name} started; restore the data, or start a new run. If your code creates, "
+                "splits or partitions the data at random, seed its random numbers first"
+            )
+    for spec in unknown.values():
+        for warning in describe_unseeded_data(spec):
+            display.note(f"WARNING: {warning}")
 
 
 def prepare_resume(

@@ -42,7 +42,7 @@ from decentral.launch.hosts.hosts import Hosts
 from decentral.launch.hosts.remote import ENVIRONMENT, spawn
 from decentral.launch.hosts.requirements import check_facts, check_local_resources
 from decentral.launch.hosts.spread import Spread, describe_spread, find_eligible_hosts
-from decentral.launch.jobs import JobScheduler, prepare_resume, restart_damaged
+from decentral.launch.jobs import JobScheduler, check_same_data, prepare_resume, restart_damaged
 from decentral.launch.plan.data_checks import check_with_data, is_tcp_note, study_notes
 from decentral.launch.plan.engine_choice import (
     Engines,
@@ -76,6 +76,7 @@ from decentral.launch.run_folder.input_files import (
 )
 from decentral.launch.run_folder.launcher_files import top_level_folder
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest, Outcome, get_code_versions
+from decentral.launch.trainers.fingerprint import fingerprint_job
 from decentral.launch.user_code.needed_code import collect_user_code
 from decentral.launch.user_code.script_code import record_script_line
 from decentral.launch.user_code.user_modules import (
@@ -539,12 +540,14 @@ def create_jobs(
     """Create a ``Job`` for each of ``specs``, numbered in order and with its own subfolder of ``folder``."""
     slugs = {arm.name: slug for arm, slug in zip(arms, arm_folder_names(arms), strict=True)}
     engine_names = {key: engine.name for key, engine in engines.items()}
+    fingerprints: dict[str, str] = {}
     return [
         Job(
             spec,
             folder.job(slugs[spec.arm.name], spec.seed),
             number=number,
             engine=engine_names.get((spec.arm.name, spec.seed)),
+            data_fingerprint=fingerprint_job(spec.training, fingerprints),
         )
         for number, spec in enumerate(specs)
     ]
@@ -827,10 +830,12 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
         engines = choose_engines(specs)
         for arm, note in fallback_notes(engines).items():
             display.note(f'NOTE: arm "{arm}": {note}')
+        entries = status.manifest["jobs"]
+        all_jobs = create_jobs(study.jobs, experiment.arms, folder, engines)
+        tasks = {spec.arm.data.name for spec in specs}
+        check_same_data([job for job in all_jobs if job.arm.data.name in tasks], entries, display)
 
         with _open_session(specs, options, display) as session:
-            entries = status.manifest["jobs"]
-            all_jobs = create_jobs(study.jobs, experiment.arms, folder, engines)
             jobs = [job for job in all_jobs if (job.arm.name, job.seed) in unfinished]
             jobs = [
                 restart_damaged(job, display)
@@ -877,6 +882,10 @@ def load_experiment(folder: RunFolder, name: str = "resolved.json") -> Experimen
         for arm in content["arms"]:
             # Older runs (commit 4ed473b) lack this key and never compiled.
             arm["train"].setdefault("compile", False)
+            data = arm["data"]
+            if data and data["partition"]["name"] == "file" and data["validation"]:
+                # Up to commit a525c882, partition files did not count the validation samples.
+                data["partition"]["settings"].setdefault("numbering", "without_validation")
         return Experiment.model_validate_json(json.dumps({**content, "source": text}))
     except OSError as error:
         raise ConfigError(

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Le
@@ -423,17 +423,19 @@ class File(Seeded):
     column of a table. A second column of the table may hold the sample indices. Nodes are ordered by their
     IDs. Samples that belong to no node are unused. Pickled objects are rejected.
 
-    Every job saves its partition in such a file, ``rows.npz`` in the job's folder. Its indices do not count
-    the samples that are held out for validation. To hold out the same samples again, set ``seed`` to the seed
-    of that job.
+    Every job saves its partition in such a file, ``rows.npz`` in the job's folder. An index is a position
+    in the whole training set. The validation samples are removed from the nodes' lists afterwards.
 
     Args:
         path: the path of the partition file. Its format is detected from its content.
         shared: whether a sample may appear more than once, on the same node or on several nodes.
+        numbering: which samples the file's indices count. ``dataset`` counts all training samples.
+            ``without_validation`` skips the validation samples, as the files of earlier releases did.
     """
 
     path: FileName
     shared: bool = False
+    numbering: Literal["dataset", "without_validation"] = "dataset"
 
     def split(self, examples: Examples, n: int, rng: np.random.Generator) -> list[IntArray]:
         """Return the sample indices of each node as the file lists them. ``rng`` is not used.
@@ -469,7 +471,7 @@ def find_partition_problem(
     if all_indices[0] < 0 or all_indices[-1] >= count:
         return (
             f"the partition uses the sample indices {all_indices[0]}..{all_indices[-1]}, "
-            f"but only 0..{count - 1} exist (not counting the validation split)"
+            f"but only 0..{count - 1} exist"
         )
     if not shared and (duplicates := all_indices[1:][all_indices[1:] == all_indices[:-1]].tolist()):
         return f"the partition assigns sample {duplicates[0]} twice, which requires shared = true"

@@ -174,9 +174,11 @@ def import_custom_class(key: str, name: str) -> type:
     Raises:
         ConfigError: the module cannot be imported, or has no such class.
     """
+    from decentral.launch.experiment.unseeded_imports import import_and_watch  # It imports numpy.random.
+
     module_name, _, class_name = name.partition(":")
     try:
-        module = importlib.import_module(module_name)
+        module = import_and_watch(module_name)
     except IMPORT_FAILURES as error:
         cause = f"{type(error).__name__}: {error}".replace("\n", " ")
         expectation = f"module {module_name} cannot be imported ({cause})"

@@ -50,6 +50,11 @@ from decentral.launch.plan.problems import (
     format_user_error,
     translate_user_errors,
 )
+from decentral.launch.plan.sample_notes import (
+    describe_augmented_evaluation,
+    describe_old_numbering,
+    describe_unseeded_data,
+)
 from decentral.launch.plan.schedule_checks import describe_schedule_speed
 from decentral.launch.plan.servers import describe_server
 from decentral.launch.plan.shared_compute import unequal_compute_notes
@@ -367,6 +372,9 @@ def _job_notes(job: JobSpec, fallbacks: Mapping[str, str], cache: SharedCache) -
         + per_node_notes(job.arm)
         + cache(partial(local_test_set_notes, job), "test sets", job.training.untrained, _samples_key(job))
         + cache(partial(_undefined_metric_notes, job), _samples_key(job))
+        + cache(partial(describe_augmented_evaluation, job), "augmented", _samples_key(job))
+        + cache(partial(describe_old_numbering, job), "numbering", _samples_key(job))
+        + cache(partial(describe_unseeded_data, job), "unseeded", job.arm.data.name, repr(job.training.task))
         + ([] if fallback is None else [fallback])
         + [f"{component}: {text}" for component, text in derivations.items() if text is not None]
         + ([] if world.timeline is None else list(world.timeline.notes))

@@ -71,6 +71,7 @@ class Job:
             cannot be reused.
         number: the job's index in the manifest.
         engine: the name of the training engine, if it is known before the job starts.
+        data_fingerprint: a checksum of the job's samples, or None if the job trains nothing.
     """
 
     spec: JobSpec
@@ -79,6 +80,7 @@ class Job:
     identity: str | None = None
     number: int = 0
     engine: str | None = None
+    data_fingerprint: str | None = None
 
     @property
     def arm(self) -> Arm:
@@ -178,6 +180,7 @@ class Manifest:
                     "arm": job.arm.name,
                     "seed": job.seed,
                     "engine": job.engine,
+                    "data_fingerprint": job.data_fingerprint,
                     "compiled": job.arm.train.compile and job.engine not in ("batched", "eager"),
                     "folder": job.folder.path.relative_to(folder.path).as_posix(),
                     **_WAITING,
@@ -214,6 +217,7 @@ class Manifest:
                 **jobs[job.number],
                 **_WAITING,
                 "engine": job.engine,
+                "data_fingerprint": job.data_fingerprint,
                 "identity": job.identity,
             }
             resume_point = job.resumed

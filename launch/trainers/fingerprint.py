@@ -1,26 +1,32 @@
-"""Check that all hosts of a job would compute the same results."""
+"""Check that all hosts of a job would compute the same results, and that its data stays the same."""
 
 from __future__ import annotations
 
 import hashlib
 import platform
-from collections.abc import Mapping
+import zlib
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 import numpy as np
 
+from decentral import AnyArray
+from decentral.breakpoints import skip_breakpoints
 from decentral.compiler.cpu_support import unsupported_cpu_reason
 from decentral.errors import PreflightError, RunFailed
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import TrainingSpec
 from decentral.launch.trainers.local import LocalLearning
+from decentral.launch.trainers.sample_selection import partition_samples
 from decentral.seeding import Seeds
 from decentral.training.interfaces import (
     LoadedTask,
     Sgd,
 )
+from decentral.training.task_operations import operations_of
 
 _WARM_UP_STEPS, _WARM_UP_SAMPLES = 2, 64
+_CHUNK_SAMPLES = 256
 _LOSS_TOLERANCE = 1e-3
 """The largest difference between two hosts' losses that counts as a rounding error."""
 
@@ -110,6 +116,54 @@ def check_same_task(learning: LocalLearning, expected: tuple[float, str, str]) -
             f"the task {name} gives other results in each process that loads it; seed the random numbers "
             "that create its data, and do not edit its files during a run"
         )
+
+
+def fingerprint_job(training: TrainingSpec, cache: dict[str, str]) -> str | None:
+    """Return a checksum of a job's samples, or None if the job trains nothing.
+
+    Run folders store this checksum, so it must not change between releases. ``cache`` is shared by all jobs.
+    """
+    if training.untrained:
+        return None
+    key = f"{training.data.name} {training.task!r}"
+    if key not in cache:
+        is_custom = custom_module_name(training.data.name) is not None
+        cache[key] = fingerprint_data(training.task.load(), with_inputs=is_custom)
+    if custom_module_name(training.data.partition.name) is None:  # The seed determines the partition.
+        return cache[key]
+    with skip_breakpoints():
+        return cache[key] + _checksum(partition_samples(training, training.task.load()))
+
+
+def fingerprint_data(loaded: LoadedTask, *, with_inputs: bool = True) -> str:
+    """Return a checksum of a task's samples and their order.
+
+    Built-in tasks leave out the inputs, which are large and may be rounded differently on each machine.
+    """
+    arrays: list[AnyArray | None] = []
+    splits = operations_of(loaded).stored_splits
+    for split in splits:
+        arrays += [split.labels, split.positions, split.groups]
+        if with_inputs and not split.is_augmented:
+            arrays.append(split.inputs)
+    if not splits:
+        examples = loaded.examples
+        arrays += [np.array([examples.count, loaded.rows("test")]), examples.labels, examples.groups]
+    if not splits and with_inputs:  # The task does not show its inputs, but its loss depends on them.
+        indices = np.arange(min(_WARM_UP_SAMPLES, loaded.rows("test")))
+        with skip_breakpoints():
+            loss = loaded.evaluate(loaded.initial(0), "test", indices)["loss"]
+        arrays.append(np.array([f"{loss:.4g}"]))
+    return _checksum(np.asarray(array) for array in arrays if array is not None)
+
+
+def _checksum(arrays: Iterable[AnyArray]) -> str:
+    checksum = 0
+    for array in arrays:
+        checksum = zlib.crc32(repr(array.shape).encode(), checksum)
+        for start in range(0, len(array), _CHUNK_SAMPLES):
+            checksum = zlib.crc32(array[start : start + _CHUNK_SAMPLES].tobytes(), checksum)
+    return f"{checksum:08x}"
 
 
 def warm_up(loaded: LoadedTask, sgd: Sgd) -> tuple[float, str]:

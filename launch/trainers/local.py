@@ -26,7 +26,6 @@ from decentral.launch.trainers.devices import move_to_device
 from decentral.launch.trainers.sample_selection import (
     partition_samples,
     select_evaluation_samples,
-    select_validation_samples,
 )
 from decentral.launch.trainers.task_checks import (
     check_batches,
@@ -173,21 +172,15 @@ class LocalLearning:
     def save_partition(self, path: Path) -> None:
         """Write the indices of every node's training samples to ``path``.
 
-        The indices refer to the training set after the validation samples have been removed. If the samples
-        have class labels, each node's number of samples per class is written to ``classes.npz`` in the same
-        folder.
+        The indices refer to the whole training set. If the samples have class labels, each node's number of
+        samples per class is written to ``classes.npz`` in the same folder.
 
         Raises:
             PreflightError: a file cannot be written.
         """
         examples, content = self.loaded.examples, BytesIO()
-        training_indices = np.delete(
-            np.arange(examples.count), select_validation_samples(self.training, examples)
-        )
         dtype = np.min_scalar_type(examples.count)
-        np.savez_compressed(
-            content, *(np.searchsorted(training_indices, shard).astype(dtype) for shard in self.shards)
-        )
+        np.savez_compressed(content, *(shard.astype(dtype) for shard in self.shards))
         write_atomically(path, content.getbuffer())
         if examples.labels is not None:
             labels, content = examples.labels, BytesIO()

@@ -12,6 +12,7 @@ from decentral.data.partition import (
     ByGroup,
     DegreeNonIid,
     Dirichlet,
+    File,
     Iid,
     Seeded,
     Shards,
@@ -62,7 +63,8 @@ def partition_samples(training: TrainingSpec, loaded: LoadedTask) -> list[IntArr
     """Partition the training samples among the nodes, and return each node's sample indices.
 
     The validation samples are removed before partitioning, so that removing them cannot leave a node without
-    samples. In a job that trains nothing, all shards are empty.
+    samples. A partition file names samples of the whole dataset, so they are removed from its lists
+    afterwards. In a job that trains nothing, all shards are empty.
 
     Raises:
         ConfigError: the samples cannot be partitioned as requested.
@@ -70,7 +72,22 @@ def partition_samples(training: TrainingSpec, loaded: LoadedTask) -> list[IntArr
     if training.untrained:
         return [np.empty(0, dtype=np.int64)] * training.nodes
     examples = loaded.examples
-    kept = np.delete(np.arange(examples.count), select_validation_samples(training, examples))
+    all_samples = np.arange(examples.count)
+    is_kept = np.ones(examples.count, dtype=np.bool_)
+    is_kept[select_validation_samples(training, examples)] = False
+    if not isinstance(training.partitioner, File) or training.partitioner.numbering != "dataset":
+        return _split_samples(training, examples, all_samples[is_kept])
+    shards = [shard[is_kept[shard]] for shard in _split_samples(training, examples, all_samples)]
+    for node, shard in enumerate(shards):
+        if not shard.size:
+            problem = f"all samples that the partition file gives to node {node} are held out"
+            advice = "hold out fewer samples, or set another data.partition.seed"
+            raise ConfigError(format_problem("data.validation", training.data.validation, problem, advice))
+    return shards
+
+
+def _split_samples(training: TrainingSpec, examples: Examples, kept: IntArray) -> list[IntArray]:
+    """Apply the job's partitioner to the samples ``kept``, and return each node's indices in the dataset."""
     labels = None if examples.labels is None else examples.labels[kept]
     groups = None if examples.groups is None else examples.groups[kept]
     remaining = Examples(count=kept.size, labels=labels, groups=groups)

@@ -1,0 +1,121 @@
+"""Notes about samples that may not be the ones that the user meant.
+
+As a program, this module loads a task and prints the fingerprint of its data.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+
+import numpy as np
+
+from decentral.data.partition import File
+from decentral.errors import format_problem
+from decentral.launch.experiment import registry
+from decentral.launch.experiment.run import JobSpec
+from decentral.launch.experiment.schema import DataSettings
+from decentral.launch.experiment.unseeded_imports import read_numpy_state, read_torch_state, suspected_modules
+from decentral.launch.trainers.fingerprint import fingerprint_data
+from decentral.launch.trainers.sample_selection import select_validation_samples
+from decentral.training.task_operations import operations_of
+
+
+def describe_augmented_evaluation(job: JobSpec) -> list[str]:
+    """Return a note if the job evaluates models on randomly augmented training samples."""
+    arm = job.arm
+    if job.training.untrained or registry.custom_module_name(arm.data.name) is None:
+        return []
+    evaluates_training_samples = arm.evaluate.split == "validation" or (arm.privacy and arm.privacy.measures)
+    if not evaluates_training_samples:
+        return []
+    if not any(split.is_augmented for split in operations_of(job.training.task.load()).stored_splits):
+        return []
+    problem = (
+        "train draws random numbers, so validation and the privacy attacks use augmented samples, which "
+        "worsens the validation metrics and hides leakage"
+    )
+    advice = "pass the same samples without augmentation to decentral.task as train_unaugmented"
+    return [format_problem("data.name", arm.data.name, problem, advice)]
+
+
+def describe_old_numbering(job: JobSpec) -> list[str]:
+    """Return a note if the numbers in the job's partition file seem to skip the validation samples."""
+    training = job.training
+    if training.untrained or not training.data.validation:
+        return []
+    file = training.partitioner
+    if not isinstance(file, File) or file.numbering != "dataset":
+        return []
+    examples = training.task.load().examples
+    remaining = examples.count - select_validation_samples(training, examples).size
+    highest = np.concatenate(file.split(examples, training.nodes, training.seeds.rng("partition"))).max()
+    if not 0.99 * (remaining - 1) <= highest < remaining:  # Some partitions leave a few samples unused.
+        return []
+    problem = (
+        f"the file uses only the first {highest + 1:,} of {examples.count:,} samples, so it may come from an "
+        "earlier release, which did not count the validation samples"
+    )
+    advice = 'if so, use "without_validation", and set data.partition.seed to the seed of the original job'
+    return [format_problem("data.partition.numbering", file.numbering, problem, advice)]
+
+
+def describe_unseeded_data(job: JobSpec) -> list[str]:
+    """Return a note if the data of a custom task depends on unseeded random numbers."""
+    data = job.arm.data
+    module = registry.custom_module_name(data.name)
+    if job.training.untrained or module is None:
+        return []
+    load = job.training.task.load
+    fingerprint = fingerprint_data(load())
+    again: str | None = fingerprint_data(load())
+    if again == fingerprint and module in suspected_modules:
+        again = _fingerprint_in_new_process(data)
+    # A script cannot be imported a second time.
+    if again is None or (module == "__main__" and _has_script_shuffled(data.name)):
+        finding = "your code seems to draw unseeded random numbers; if they determine the data,"
+    elif again != fingerprint:
+        finding = "the data differs each time the task is loaded, so"
+    else:
+        return []
+    problem = f"{finding} this run cannot be resumed or repeated on the same data"
+    advice = (
+        "seed the random numbers that create or split the data, as in "
+        "random_split(..., generator=torch.Generator().manual_seed(0))"
+    )
+    return [format_problem("data.name", data.name, problem, advice)]
+
+
+def _has_script_shuffled(task: str) -> bool:
+    """Return whether the script or notebook that defines ``task`` may have shuffled data without a seed."""
+    if read_numpy_state().is_unseeded:
+        return True
+    if not read_torch_state().is_unseeded:
+        return False
+    from torch.utils.data import Subset
+
+    from decentral.tasks.custom.task import task_arguments
+
+    # Creating a model also draws from torch's generator, so look for the result of random_split.
+    return isinstance(task_arguments.get(registry.resolve("task", task), {}).get("train"), Subset)
+
+
+def _fingerprint_in_new_process(data: DataSettings) -> str | None:
+    """Return the fingerprint that the task's data has in a new process, or None if that process fails."""
+    paths = os.pathsep.join(map(os.path.abspath, sys.path))
+    process = subprocess.run(
+        [sys.executable, "-P", "-m", __name__],
+        input=data.model_dump_json().encode(),
+        env=os.environ | {"PYTHONPATH": paths, "PYTHONBREAKPOINT": "0"},
+        capture_output=True,
+        check=False,
+    )
+    found = re.search(rb"<fingerprint (\w+)>", process.stdout)  # The user's code may print too.
+    return None if found is None else found[1].decode()
+
+
+if __name__ == "__main__":
+    _task = registry.build("task", DataSettings.model_validate_json(sys.stdin.buffer.read()))
+    print(f"<fingerprint {fingerprint_data(_task.load())}>")
