@@ -8,10 +8,11 @@ from __future__ import annotations
 import difflib
 import errno
 import json
-import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+
+from decentral.toml_text import format_toml
 
 
 class DecentralError(Exception):
@@ -156,25 +157,9 @@ def format_toml_value(value: object) -> str:
 
     Long values are shortened, except for paths.
     """
-    text = _to_toml(value)
+    text = _NOT_SET if value is None else format_toml(value)
     keep_whole = isinstance(value, Path) or len(text) <= _MAX_VALUE_LENGTH
     return text if keep_whole else text[: _MAX_VALUE_LENGTH - 3] + "..."
-
-
-def _to_toml(value: object) -> str:
-    if value is None:
-        return _NOT_SET
-    if isinstance(value, float) and not math.isfinite(value):
-        return "nan" if math.isnan(value) else f"{'-' * (value < 0)}inf"
-    if isinstance(value, Path):
-        value = str(value)
-    if isinstance(value, bool | int | float | str):
-        return json.dumps(value, ensure_ascii=False)
-    if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{key} = {_to_toml(item)}" for key, item in value.items()) + "}"
-    if isinstance(value, Sequence):
-        return "[" + ", ".join(map(_to_toml, value)) + "]"
-    return str(value)
 
 
 def format_problem(key: str, value: object, problem: str, hint: str) -> str:

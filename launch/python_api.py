@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import sys
 import threading
+import tomllib
 import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ from decentral.errors import ConfigError, DecentralError, format_problem, format
 from decentral.installed import RUNS
 from decentral.launch.cli.options import DEFAULT_EXPERIMENT, ExecutorName
 from decentral.results.notebook import Results
+from decentral.toml_text import format_entries, format_toml
 
 if TYPE_CHECKING:
     import torch
@@ -134,9 +136,9 @@ def run(
     folder, scope = None, ExitStack()
     try:
         scope.enter_context(isolate_imports())
-        overrides = [f"{key}={_to_toml(value)}" for key, value in (set or {}).items()]
+        overrides = [f"{key}={format_toml(_convert(value, key))}" for key, value in (set or {}).items()]
         if isinstance(experiment, Mapping):
-            text: str | None = "".join(f"{key} = {_to_toml(value)}\n" for key, value in experiment.items())
+            text: str | None = "".join(f"{line}\n" for line in format_entries(_convert(experiment)))
             path, base_folder = Path("(dictionary)"), Path()
         else:
             path, text = Path(experiment), None
@@ -222,7 +224,7 @@ def _choose_executor(
 def _find_class_files(value: Any) -> dict[str, str | None]:
     """Find the classes nested in ``value``, and map each class name to the file that defines the class."""
     if isinstance(value, type):
-        name = json.loads(_to_toml(value))
+        name = _name_class(value)
         return {name: getattr(sys.modules.get(name.partition(":")[0]), "__file__", None)}
     items = value.values() if isinstance(value, Mapping) else value if isinstance(value, list | tuple) else ()
     return {name: file for item in items for name, file in _find_class_files(item).items()}
@@ -246,24 +248,68 @@ def _check_class_files(files: Mapping[str, str | None]) -> None:
             )
 
 
-def _to_toml(value: Any) -> str:
-    """Format ``value`` as TOML. A class becomes its ``module:Class`` name.
+def _name_class(cls: type) -> str:
+    """Return the ``module:Class`` name of ``cls``.
+
+    A class without such a name, like a task inside a function, becomes a global variable of the script.
+    """
+    variables = vars(sys.modules[_MAIN_MODULE])
+    name = next((name for name, value in variables.items() if value is cls), None)
+    if name is None:
+        if cls.__qualname__.isidentifier():
+            return f"{cls.__module__}:{cls.__qualname__}"
+        candidates = (f"{cls.__name__}_{number}" for number in count(1))
+        name = next(each for each in candidates if each not in variables)
+        variables[name] = cls
+    return f"{_MAIN_MODULE}:{name}"
+
+
+def _split_key(key: str) -> list[str]:
+    """Return the parts of a dotted key. A key that would need quotes in a file has only one part."""
+    try:
+        table = tomllib.loads(f"{key} = 0")
+    except tomllib.TOMLDecodeError:
+        return [key]
+    parts = []
+    while table:
+        part, table = table.popitem()
+        parts.append(part)
+    return parts or [key]
+
+
+def _convert_table(table: Mapping[Any, Any], *, is_sweep: bool) -> dict[str, Any]:
+    """Convert the values of ``table``, and turn dotted keys into nested tables, except in a sweep."""
+    result: dict[str, Any] = {}
+    for key, value in table.items():
+        parts = _split_key(str(key))
+        *parents, last = [".".join(parts)] if is_sweep else parts
+        inner: Any = result
+        for parent in parents:
+            inner = inner.setdefault(parent, {}) if isinstance(inner, dict) else None
+        if not isinstance(inner, dict) or last in inner:
+            raise ConfigError(
+                format_problem(key, value, "conflicts with an earlier key", "use one table for both")
+            )
+        inner[last] = _convert(value, last)
+    return result
+
+
+def _convert(value: Any, key: str = "") -> Any:
+    """Convert the ``value`` of ``key`` to the types of TOML. A class becomes its ``module:Class`` name.
 
     Raises:
         ConfigError: an experiment file cannot contain a value of this type.
     """
     if isinstance(value, type):
-        cells = vars(sys.modules[_MAIN_MODULE])
-        names = [f"{_MAIN_MODULE}:{name}" for name, cell in cells.items() if cell is value]
-        return json.dumps([*names, f"{value.__module__}:{value.__qualname__}"][0])
+        return _name_class(value)
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{key} = {_to_toml(item)}" for key, item in value.items()) + "}"
+        return _convert_table(value, is_sweep=key == "sweep")
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_to_toml, value)) + "]"
+        return [_convert(item) for item in value]
     if hasattr(value, "tolist"):  # a NumPy array or scalar
-        return _to_toml(value.tolist())
+        return _convert(value.tolist())
     if isinstance(value, bool | int | float | str | Path):
-        return json.dumps(str(value) if isinstance(value, Path) else value, ensure_ascii=False)
+        return value
     raise ConfigError(
         f"{value!r} is a {type(value).__name__}, which an experiment cannot contain; use a number, text, "
         "list, dictionary or class"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -19,6 +18,7 @@ from decentral.launch.experiment.document import read_experiment
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.schema import MAX_NAME_LENGTH, DataSettings
 from decentral.launch.plan.compose import compose_job
+from decentral.toml_text import format_toml
 
 _FORKS = {
     **dict.fromkeys(divshare_config.CLASSES, divshare_config.add_algorithm),
@@ -149,16 +149,17 @@ def _check_converted(path: Path, toml: str) -> None:
 
 
 def _toml_lines(document: Table) -> Iterator[str]:
-    yield from (f"{key} = {_toml_value(value)}" for key, value in document.items() if key not in _TABLES)
+    yield from (
+        f"{key} = {format_toml(_shorten(value))}" for key, value in document.items() if key not in _TABLES
+    )
     for name in _TABLES:
         if name in document:
             yield f"[{name}]"
-            yield from (f"{key} = {_toml_value(value)}" for key, value in document[name].items())
+            yield from (f"{key} = {format_toml(_shorten(value))}" for key, value in document[name].items())
 
 
-def _toml_value(value: object) -> str:
-    if isinstance(value, Mapping):
-        if value.keys() == {"name"}:
-            return _toml_value(value["name"])
-        return f"{{ {', '.join(f'{key} = {_toml_value(item)}' for key, item in value.items())} }}"
-    return json.dumps(value, ensure_ascii=False)
+def _shorten(value: object) -> object:
+    """Replace each table that has only a name with that name."""
+    if not isinstance(value, Mapping):
+        return value
+    return value["name"] if value.keys() == {"name"} else {key: _shorten(item) for key, item in value.items()}

@@ -16,6 +16,7 @@ from decentral.errors import ConfigError, suggest_choice
 from decentral.installed import docs_page_path
 from decentral.launch.experiment.registry import built_in_components, describe_built_ins, settings_model
 from decentral.launch.experiment.schema import COMPONENT_KEYS, Arm, Component, Header, Kind
+from decentral.toml_text import format_toml
 
 
 @dataclass(frozen=True)
@@ -218,7 +219,7 @@ def _format_default(key: str, value: Mapping[str, Any], schema: Mapping[str, Any
     if key in schema.get("required", []):
         return "required"
     default = value.get("default")
-    return "" if default in (None, {}, "") or isinstance(default, dict) else _format_toml(default)
+    return "" if default in (None, {}, "") or isinstance(default, dict) else format_toml(default)
 
 
 def _describe_values(value: Mapping[str, Any], schema: Mapping[str, Any]) -> str:
@@ -228,7 +229,7 @@ def _describe_values(value: Mapping[str, Any], schema: Mapping[str, Any]) -> str
     if options := value.get("anyOf") or value.get("oneOf"):
         return " or ".join(_describe_values(each, schema) for each in options if each.get("type") != "null")
     if "enum" in value or "const" in value:
-        return " or ".join(f"`{_format_toml(each)}`" for each in value.get("enum", [value.get("const")]))
+        return " or ".join(f"`{format_toml(each)}`" for each in value.get("enum", [value.get("const")]))
     names = {"integer": "integer", "boolean": "`true` or `false`", "string": "string", "object": "a table"}
     name = names.get(value.get("type", ""), value.get("type", "any"))
     if name == "array":
@@ -236,13 +237,3 @@ def _describe_values(value: Mapping[str, Any], schema: Mapping[str, Any]) -> str
     signs = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
     limits = [f"{sign} {value[limit]:g}" for limit, sign in signs.items() if limit in value]
     return " ".join([name, ", ".join(limits)]).strip()
-
-
-def _format_toml(value: object) -> str:
-    return (
-        str(value).lower()
-        if isinstance(value, bool)
-        else f'"{value}"'
-        if isinstance(value, str)
-        else str(value)
-    )

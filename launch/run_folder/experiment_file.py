@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -12,6 +10,7 @@ from pydantic import BaseModel
 from decentral.launch.experiment.schema import Component, Experiment
 from decentral.launch.run_folder.folder import RunFolder
 from decentral.launch.run_folder.input_files import replace_arm_paths
+from decentral.toml_text import format_entries
 
 ORIGINAL = "files/original.toml"
 """The user's experiment file, if ``experiment.toml`` had to be rewritten."""
@@ -45,10 +44,10 @@ def write_experiment_file(
     lines = [
         "# The settings of this run, with paths relative to this folder. To repeat it, use decentral repeat.",
         f"# decentral has generated this file from {ORIGINAL} and options such as --set.",
-        *_format_entries(header | shared),
+        *format_entries(header | shared),
     ]
     for arm in arms:
-        lines += ["", "[[arm]]", *_format_entries({key: arm[key] for key in arm if key not in shared})]
+        lines += ["", "[[arm]]", *format_entries({key: arm[key] for key in arm if key not in shared})]
     folder.write_text(ORIGINAL, experiment.source)
     folder.write_text("experiment.toml", "\n".join(lines) + "\n")
 
@@ -68,20 +67,3 @@ def _to_table(settings: BaseModel) -> dict[str, Any]:
     if isinstance(settings, Component):
         table |= table.pop("settings", {})
     return table
-
-
-def _format_entries(table: Mapping[str, Any]) -> list[str]:
-    """Return ``key = value`` in TOML for each entry of ``table`` that is not None."""
-    return [
-        f"{key if re.fullmatch(r'[A-Za-z0-9_-]+', key) else _format_value(key)} = {_format_value(value)}"
-        for key, value in table.items()
-        if value is not None
-    ]
-
-
-def _format_value(value: Any) -> str:
-    if isinstance(value, Mapping):
-        return "{ " + ", ".join(_format_entries(value)) + " }"
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_format_value, value)) + "]"
-    return repr(value) if isinstance(value, float) else json.dumps(value, ensure_ascii=False)
