@@ -28,6 +28,10 @@ from decentral.launch.reuse import recheck_identity
 from decentral.launch.run_folder.checkpoints import Checkpoint, find_latest_checkpoint
 from decentral.launch.run_folder.folder import LOCK_FILE, FolderLock, JobFolder
 from decentral.launch.run_folder.manifest import Job, Manifest, Outcome
+from decentral.launch.user_code.late_files import (
+    find_changed_file,
+    read_late_files,
+)
 from decentral.system import retry_while_in_use
 
 _WRITE_PAUSE_FACTOR = 20
@@ -185,6 +189,7 @@ class JobScheduler:
         for job, outcome, wall_s in self._unwritten:
             stalls = self._display.jobs[job.arm.name, job.seed].past_stalls
             self._manifest.job_ended(job, outcome, wall_s, stalls, recheck_identity(job, code_digests))
+            self._manifest.record_late_files(job, len(read_late_files(job.folder.path)))
         self._unwritten = []
         self._manifest.write()
         self._next_write_s = time.monotonic() + _WRITE_PAUSE_FACTOR * (time.process_time() - start_s)
@@ -311,6 +316,8 @@ def prepare_resume(
     if latest is not None and (reason := mismatch(job.spec, latest)) is not None:
         display.note(f"WARNING: {name} restarts, because checkpoint {latest.number} does not fit: {reason}")
     elif latest is not None:
+        if (changed := find_changed_file(read_late_files(job.folder.path))) is not None:
+            display.note(f"WARNING: {changed} has changed since {name} read it")
         latest.roll_back()
         display.note(
             f"{name}: resuming from checkpoint {latest.number}, round {latest.rounds}, at {latest.time_s:g} s"

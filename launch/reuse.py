@@ -30,6 +30,11 @@ from decentral.launch.run_folder.folder import CHECKPOINTS, LOCK_FILE, TUNING
 from decentral.launch.run_folder.input_files import read_input_files, replace_arm_paths
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest
 from decentral.launch.user_code.imports import parse_imports
+from decentral.launch.user_code.late_files import (
+    find_changed_file,
+    read_late_files,
+)
+from decentral.launch.user_code.needed_code import Inventory, find_strings
 from decentral.launch.user_code.user_modules import Module, list_module_files, locate_module, named_modules
 from decentral.probe import hash_files, software_versions
 from decentral.system import SYSTEM_NAME
@@ -139,7 +144,8 @@ def _cached_code_digest(arm: Arm, code_digests: dict[frozenset[str], str]) -> st
     Arms with the same components (algorithm, task and so on) share one cache entry.
     """
     key = frozenset(f"{kind} {component.name}" for kind, component in arm.components.items())
-    key |= named_modules([arm])
+    if named_modules([arm]):  # any setting may name a module that the user's code imports
+        key |= find_strings(arm.model_dump(exclude={"name"}))
     if key not in code_digests:
         code_digests[key] = hash_code(arm)
     return code_digests[key]
@@ -184,13 +190,14 @@ def _custom_objects(arm: Arm) -> dict[str, object]:
 def hash_code(arm: Arm) -> str:
     """Return a digest of the code that ``arm`` depends on.
 
-    The digest covers decentral, the modules that define the arm's components, and the modules that those
-    import.
+    The digest covers decentral, the inventory of the user's code with its whole packages, and the
+    versions of the installed packages that this code imports.
     """
     classes = [
         registry.resolve(kind, component.name) for kind, component in arm.components.items() if kind != "mix"
     ]
-    pending = [*(cls.__module__ for cls in classes), *named_modules([arm])]
+    inventory = Inventory([arm])
+    pending = [*(cls.__module__ for cls in classes), *inventory.imports]
     excluded_folders = tuple(f"{package.replace('.', '/')}/" for package in _HASHED_PER_MODULE)
     files = list_agent_files(PACKAGE.parent)
     if LACKS_LINKS:
@@ -206,9 +213,9 @@ def hash_code(arm: Arm) -> str:
         digests[name] = None
         if (module := locate_module(name)) is not None:
             digests[name] = module.digest or _version_stamp(module)
-            for file in module.files:
-                pending += parse_imports(module.root / file) if file.endswith(".py") else ()
-    return _hash(digests)
+            for file in module.files if name.startswith("decentral.") else ():
+                pending += parse_imports(module.root / file)
+    return _hash([digests, inventory.list_checksums()])
 
 
 def _version_stamp(module: Module) -> str:
@@ -314,6 +321,11 @@ def _copy_results(job: Job, source: Path, entry: Mapping[str, Any]) -> str | Non
         return "the earlier run failed" if entry["state"] == "failed" else "the earlier run has not finished"
     if entry.get("lost"):
         return "the earlier run lost nodes"
+    late = read_late_files(source)
+    if len(late) < entry.get("late_files", 0):
+        return f"{source} is damaged: the list of the files that the job has read is incomplete"
+    if (changed := find_changed_file(late)) is not None:
+        return f"{changed} has changed since the earlier run read it"
     target = job.folder.path
     try:
         ignored = shutil.ignore_patterns(CHECKPOINTS, "before-*", LOCK_FILE)

@@ -32,6 +32,7 @@ from decentral.errors import (
     PreflightError,
     RunFailed,
 )
+from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage
 from decentral.launch.content_digest import checksum_arrays
 from decentral.launch.executors.executor import Executor
@@ -60,7 +61,7 @@ from decentral.launch.progress.display import LiveFile, Progress, View, format_d
 from decentral.launch.progress.stop_requests import StopRequests
 from decentral.launch.progress.watch import RunStatus, read_status
 from decentral.launch.reuse import assign_identities, reuse_finished, warn_about_part
-from decentral.launch.run_folder.code_copies import CODE_FOLDER, UserCode
+from decentral.launch.run_folder.code_copies import CODE_FOLDER, UserCode, read_user_code
 from decentral.launch.run_folder.experiment_file import read_original_text, write_experiment_file
 from decentral.launch.run_folder.folder import (
     TUNING,
@@ -77,6 +78,10 @@ from decentral.launch.run_folder.input_files import (
 from decentral.launch.run_folder.launcher_files import top_level_folder
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest, Outcome, get_code_versions
 from decentral.launch.trainers.fingerprint import fingerprint_job
+from decentral.launch.user_code.late_files import (
+    add_late_files,
+    read_late_files,
+)
 from decentral.launch.user_code.needed_code import collect_user_code
 from decentral.launch.user_code.script_code import record_script_line
 from decentral.launch.user_code.user_modules import (
@@ -435,6 +440,22 @@ def _store_code(
     return fields
 
 
+def _store_late_files(manifest: Manifest, display: Progress) -> None:
+    """Add the files that the jobs have read while they ran to the run folder's copies of the user's code."""
+    run = manifest.folder.path
+    content = read_json(run / "manifest.json")
+    late = {file for job in content.get("jobs", ()) for file in read_late_files(run / job["folder"])}
+    try:
+        if (
+            late
+            and (code := read_user_code(run, content))
+            and (extended := add_late_files(code, late)) != code
+        ):
+            manifest.record_code(_store_code(manifest.folder, extended, None, display)["code"])
+    except (ConfigError, OSError) as error:
+        display.note(f"WARNING: the files that the jobs have read were not copied to the run folder: {error}")
+
+
 def _checksum_data(specs: Sequence[JobSpec]) -> dict[str, list[str]]:
     """Return checksums of the data that ``specs`` train on, by the name of the task."""
     trained = [spec for spec in specs if not spec.training.untrained]
@@ -578,6 +599,7 @@ def _run_and_report(jobs: Sequence[Job], manifest: Manifest, session: Session) -
         if options.strict and outcome.distrust and outcome.state == "done":
             outcome = replace(outcome, exit_code=NotTrustworthy.exit_code)
         try:
+            _store_late_files(manifest, session.display)
             manifest.end(outcome)
             if write_report is not None:
                 session.display.note("writing the report")

@@ -53,6 +53,7 @@ from decentral.launch.trainers.fingerprint import compute_fingerprint
 from decentral.launch.trainers.local import LocalLearning, load_learning, load_task
 from decentral.launch.trainers.pool import TrainerPoolHandle
 from decentral.launch.user_code.imports import add_folders
+from decentral.launch.user_code.opened_files import watch_opened_files
 from decentral.launch.user_code.user_modules import SEARCH_VARIABLE, import_user_modules
 from decentral.launch.worker.spawned_worker import JobRecipe
 from decentral.launch.worker.worker import WorkerProcess
@@ -511,6 +512,7 @@ class Agent:
                 if command.visible_gpus != "":
                     host_facts["gpus"] = len(list_gpus())
             elif command.modules:
+                watch_opened_files()  # for the nodes, which are forked from this process
                 self.trainers.request(command)
         self.launcher.write(protocol.HostInfo(host_facts))
 

@@ -31,6 +31,9 @@ from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.trainers.devices import choose_device
 from decentral.launch.trainers.fingerprint import check_compiled, compute_fingerprint
 from decentral.launch.trainers.local import load_learning, load_task
+from decentral.launch.user_code.late_files import (
+    ReadRecorder,
+)
 from decentral.launch.worker.agent_channel import ProgressReporter
 from decentral.launch.worker.inline_job import create_inline_job
 from decentral.launch.worker.workload import build_workload
@@ -64,6 +67,7 @@ class InlineExecutor(Executor):
         self._parallel = self.is_nonblocking = parallel and self._breakpoint is None
         self._running: list[tuple[Job, _Child, ProgressTable]] = []
         self._diagnosis = ExitDiagnosis()
+        self._reads = ReadRecorder()
         self.tasks: dict[str, LoadedTask] = {}
         """The tasks that this process has loaded, by their key."""
         # Use one thread, as node processes do. More threads would sum in another order and change the
@@ -178,7 +182,7 @@ class InlineExecutor(Executor):
         Without a ``device``, the job trains on the first device that ``train.device`` allows.
         ``nominal_ns`` is the compute time per round, if another process has measured it.
         """
-        with ExitStack() as logs, skip_breakpoints():
+        with ExitStack() as logs, skip_breakpoints(), self._reads.record([job.folder.path]):
             try:
                 training = job.spec.training
                 resumed = job.resumed

@@ -377,8 +377,7 @@ def _load_user_code(setup: _Setup) -> None:
     Raises:
         RunFailed: a module has read a file that has changed since the run started.
     """
-    if setup.imports:
-        watch_opened_files()
+    watch_opened_files()
     add_folders(setup.folders)
     import_user_modules(setup.imports)
     load_script_objects(setup.script_objects)

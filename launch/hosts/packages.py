@@ -28,7 +28,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.utils import canonicalize_name
 
-from decentral.launch.user_code.imports import module_variables, parse_imports
+from decentral.launch.user_code.imports import list_imports, module_variables, parse_imports
 from decentral.launch.user_code.user_modules import UserModules, locate_module
 
 NOT_NEEDED = r"torch/(include|test|share|bin)/(?!torch_shm_manager)|(scipy|sklearn|sympy|networkx)/.*tests/"
@@ -309,11 +309,7 @@ def _top_level_names(modules: Iterable[str]) -> set[str]:
 
 def _unconditional_imports(file: Path) -> Iterator[str]:
     """Yield the modules that ``file`` imports outside of any function, condition or ``try`` block."""
-    for node in ast.parse(file.read_bytes()).body:
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and not node.level and node.module:
-            yield node.module
+    yield from list_imports(ast.parse(file.read_bytes()).body)
 
 
 def _find_providers(module: str, folder: Path) -> Iterator[Distribution]:

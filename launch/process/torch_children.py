@@ -22,6 +22,7 @@ from decentral.codec import Codec
 from decentral.launch.process.forking import Child, FromChildT, ToChildT, fork
 from decentral.launch.process.lifecycle import create_memory_file
 from decentral.launch.user_code.imports import add_folders
+from decentral.launch.user_code.opened_files import watch_opened_files
 from decentral.launch.user_code.user_modules import SEARCH_VARIABLE
 from decentral.transport.channels import Channel
 
@@ -77,6 +78,7 @@ def run_spawned(file: int) -> NoReturn:
     with open(file, "rb") as stream:
         stream.seek(0)
         body, descriptor, codec = pickle.load(stream)
+    watch_opened_files()
     add_folders(json.loads(os.environ.get(SEARCH_VARIABLE, "[]")))
     # A process that the user's code starts must not keep the channel open after this process exits.
     parent = socket.socket(fileno=descriptor)

@@ -137,6 +137,7 @@ _WAITING: Mapping[str, Any] = {
     "identity": None,
     "taken_from": None,
     "checksum": None,
+    "late_files": 0,
 }
 """The initial fields of a job's manifest entry, before the job runs."""
 
@@ -273,6 +274,14 @@ class Manifest:
             checksum=outcome.checksum,
         )
         self._record_training(job, outcome.training)
+
+    def record_late_files(self, job: Job, count: int) -> None:
+        """Record how many of the user's files ``job`` has read while it ran."""
+        self._content["jobs"][job.number]["late_files"] = count
+
+    def record_code(self, entry: Mapping[str, Any]) -> None:
+        """Replace the list of the copies of the user's code."""
+        self._content["code"] = entry
 
     def _record_training(self, job: Job, training: Mapping[str, Mapping[str, Any]]) -> None:
         """Record the engine and the sizes that each host has chosen for its devices."""

@@ -14,6 +14,9 @@ from decentral.launch.protocol import AddJob, ErrorReport, RemoveJob, TrainBatch
 from decentral.launch.trainers.fingerprint import check_same_task
 from decentral.launch.trainers.local import load_learning
 from decentral.launch.trainers.server import Trainer, train_learners
+from decentral.launch.user_code.late_files import (
+    ReadRecorder,
+)
 from decentral.training.interfaces import LoadedTask
 from decentral.transport.channels import Channel
 
@@ -49,6 +52,7 @@ def run_trainer(
 
     prefer_long_slices()
     logging_job = None
+    reads = ReadRecorder()
     while True:
         match message := pool.receive():
             case RemoveJob(job):
@@ -57,11 +61,13 @@ def run_trainer(
                 remove_job(data.job)
                 jobs[data.job] = message
             case _:
-                job = message.requests[0].job if isinstance(message, TrainBatch) else message.job
+                requests = message.requests if isinstance(message, TrainBatch) else [message]
+                job = requests[0].job
                 if logging_job != job:
                     redirect_output(jobs[job].log)
                     logging_job = job
-                reply = _answer(message, get_trainer)
+                with reads.record(jobs[number].log.parents[1] for number in {each.job for each in requests}):
+                    reply = _answer(message, get_trainer)
                 sys.stdout.flush()
                 pool.send(reply)
 

@@ -25,6 +25,7 @@ from weakref import WeakKeyDictionary
 
 from decentral.errors import ConfigError
 from decentral.installed import is_installed
+from decentral.launch.user_code.opened_files import watch_opened_files
 from decentral.system import find_permission_problem, read_change_time_ns, read_own_start_time
 
 _NEVER_REPLACED = ("__main__", "decentral")
@@ -156,8 +157,10 @@ def extend_path(folders: Iterable[str]) -> None:
 def add_folders(folders: Sequence[str]) -> None:
     """Make a process that the launcher has started search ``folders`` for the user's modules.
 
-    The folders get the same precedence as in the launcher.
+    The folders get the same precedence as in the launcher, and the files that the modules read are watched.
     """
+    if folders:
+        watch_opened_files()
     extend_path(folders)
     _finder.prefer(Path(folder).resolve() for folder in folders)
 
@@ -312,16 +315,44 @@ def _search_path() -> set[Path]:
     return {Path(entry).resolve() for entry in sys.path}
 
 
+def parse_source(source: bytes) -> ast.Module:
+    """Return the syntax tree of ``source``. It is empty for invalid code, which cannot be imported anyway."""
+    try:
+        return ast.parse(source)
+    except (SyntaxError, ValueError):
+        return ast.parse("")
+
+
+def list_imports(nodes: Iterable[ast.AST], package: Sequence[str] = ()) -> Iterator[str]:
+    """Yield the absolute names that the syntax ``nodes`` of a file in ``package`` import.
+
+    ``from a import b`` gives ``a`` and ``a.b``.
+    """
+    for node in nodes:
+        match node:
+            case ast.Import():
+                yield from (alias.name for alias in node.names)
+            case ast.ImportFrom() if node.level <= len(package):
+                parents = package[: len(package) + 1 - node.level] if node.level else ()
+                module = ".".join([*parents, *filter(None, [node.module])])
+                yield module
+                yield from (f"{module}.{alias.name}" for alias in node.names)
+            case ast.Call(args=[ast.Constant(value=str(name)), *_]) if is_import_call(node):
+                if name.partition(".")[0]:
+                    yield name
+
+
+def is_import_call(call: ast.Call) -> bool:
+    """Return whether ``call`` imports the module that its first argument names."""
+    return getattr(call.func, "attr", getattr(call.func, "id", "")) in ("import_module", "__import__")
+
+
 def parse_imports(file: Path) -> set[str]:
-    """Return the absolute names that ``file`` imports. ``from a import b`` gives ``a`` and ``a.b``."""
-    found = set[str]()
-    with suppress(SyntaxError, ValueError, OSError):  # such a file cannot be imported anyway
-        for node in ast.walk(ast.parse(file.read_bytes())):
-            if isinstance(node, ast.Import):
-                found |= {alias.name for alias in node.names}
-            elif isinstance(node, ast.ImportFrom) and not node.level and node.module:
-                found |= {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
-    return found
+    """Return the absolute names that ``file`` imports anywhere in its code."""
+    try:
+        return set(list_imports(ast.walk(parse_source(file.read_bytes()))))
+    except OSError:  # such a file cannot be imported anyway
+        return set()
 
 
 def _import_graph(names: Iterable[str]) -> dict[str, set[str]]:

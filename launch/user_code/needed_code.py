@@ -1,4 +1,4 @@
-"""Collect the user's code that a run needs, so that the run folder can keep a copy of it.
+"""List the user's code that jobs need. Reuse, the run folder's copies and the hosts' copies use this list.
 
 The search starts at the modules that the experiment names. It follows their import statements, and the files
 that they have read in this process (see ``opened_files``). No other file of their folders is collected.
@@ -7,6 +7,7 @@ that they have read in this process (see ``opened_files``). No other file of the
 from __future__ import annotations
 
 import ast
+import glob
 import hashlib
 import os
 import re
@@ -14,19 +15,29 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from importlib.machinery import all_suffixes
+from itertools import product
 from pathlib import Path
 
 from decentral.data.storage import cache_folder, data_folder
 from decentral.errors import ConfigError, PreflightError
 from decentral.installed import OWN_FOLDERS, is_installed
+from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.run_folder.code_copies import OmittedFile, UserCode
 from decentral.launch.run_folder.input_files import list_input_files
-from decentral.launch.user_code.imports import find_user_locations, module_variables, search_order
-from decentral.launch.user_code.opened_files import OpenedFile, list_opened_files
+from decentral.launch.user_code.imports import (
+    find_loaded_modules,
+    find_user_locations,
+    is_import_call,
+    list_imports,
+    module_variables,
+    parse_source,
+    search_order,
+)
+from decentral.launch.user_code.opened_files import OpenedFile, imported_files, list_opened_files
 from decentral.launch.user_code.script_code import extract_script
-from decentral.launch.user_code.user_modules import find_class_names
 
 MAX_OPENED_BYTES = 10 * 2**20
 """The largest total size of the copied files that the user's modules open themselves."""
@@ -54,14 +65,14 @@ _READING_FUNCTION = re.compile(r"load\w*|read_\w+|genfromtxt|fromfile|open|listd
 def collect_user_code(arms: Sequence[Arm]) -> UserCode | None:
     """Return the user's code that the validated ``arms`` need, or None if they need none."""
     names = [name.split(":") for name in find_class_names([arm.model_dump() for arm in arms])]
-    search = _Search()
+    inventory = Inventory(arms)
     try:
-        for module, _ in names:
-            search.add_module(module)
         if in_script := {name for module, name in names if module == "__main__"}:
-            search.add_script(*extract_script(in_script))
+            inventory.add_script(*extract_script(in_script))
+        if inventory.problem is not None:
+            return UserCode(problem=inventory.problem)
         inputs = {Path(path).expanduser().resolve() for arm in arms for _, path in list_input_files(arm)}
-        return search.finish(inputs) if search.sources else None
+        return inventory.finish(inputs) if inventory.sources else None
     except ConfigError as error:
         return UserCode(problem=str(error))
     except OSError as error:
@@ -74,38 +85,127 @@ def find_package_versions(names: Iterable[str]) -> dict[str, str]:
     return {name: str(version) for name, version in versions.items() if version is not None}
 
 
-class _Search:
-    """The state of a search through the user's code.
+def find_class_names(value: object) -> set[str]:
+    """Return all strings of the form ``module:Class`` inside a nested TOML value."""
+    return set(filter(custom_module_name, find_strings(value)))
+
+
+def find_strings(value: object) -> set[str]:
+    """Return all strings inside a nested TOML value."""
+    if isinstance(value, dict | list | tuple):
+        return set[str]().union(*map(find_strings, value.values() if isinstance(value, dict) else value))
+    return {value} if isinstance(value, str) else set()
+
+
+def checksum_file(path: Path) -> str:
+    """Return a string that changes if the file ``path`` is edited, or the folder ``path`` gets other entries.
+
+    For a large or secret file, the size and the modification time stand for the contents.
+    """
+    try:
+        status = path.stat()
+        if path.is_dir():
+            content = ascii(sorted({*os.listdir(path)} - {"__pycache__"})).encode()
+        elif (
+            not path.is_file()
+            or status.st_size > MAX_OPENED_BYTES
+            or (path.suffix != ".py" and _may_be_secret(path, path.parent))
+        ):
+            return f"{status.st_size} {status.st_mtime_ns}"
+        else:
+            content = path.read_bytes()
+    except OSError:
+        return "unreadable"
+    return hashlib.sha256(content).hexdigest()
+
+
+class Inventory:
+    """The user's modules and files that the validated ``arms`` need, as far as the launcher can know them.
 
     Attributes:
-        sources: the contents of the code files that were found, by path.
+        sources: the contents of the code files, by path.
+        imports: the dotted names of everything that the code imports, including installed modules.
+        roots: the folder of each of the user's top-level modules.
+        problem: why the inventory is incomplete, or None.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, arms: Iterable[Arm]) -> None:
         self.sources: dict[Path, bytes] = {}
-        self._seen: set[str] = set()
-        self._roots: dict[str, Path] = {}
+        self.imports: set[str] = set()
+        self.roots: dict[str, Path] = {}
+        self.problem: str | None = None
+        self._strings = find_strings([arm.model_dump(exclude={"name"}) for arm in arms])
+        self._prefixes: set[str] = set()
+        """The constant beginnings of the module names that the code computes. They may be empty."""
         self._packages: set[str] = set()
         self._opened: set[OpenedFile] = set()
         self._script: Path | None = None
-        self._loaded = {
+        modules = {name.partition(":")[0] for name in self._strings if custom_module_name(name)}
+        for module in sorted(modules):
+            self.add_module(module)
+        if "__main__" in modules:
+            for path in sorted(imported_files["__main__"] & self._loaded.keys()):
+                if not is_provided(Path(path)):
+                    self.add_module(self._loaded[path])
+        while self._prefixes and (candidates := self._guess_computed_imports() - self.imports):
+            for module in sorted(candidates):
+                self.add_module(module)
+
+    @cached_property
+    def _loaded(self) -> dict[str, str]:
+        """The names of the imported modules, by file."""
+        return {
             file: name
             for name, module in sys.modules.copy().items()
             if isinstance(file := module_variables(module).get("__file__"), str)
         }
 
+    def _guess_computed_imports(self) -> set[str]:
+        """Return the user's modules that a call such as ``import_module(name)`` may load.
+
+        These are the modules that a string or a setting names, and those that other code has imported
+        already, because a second import opens no file.
+        """
+        loaded = find_loaded_modules(self.roots.values())
+        imported = (self._loaded.get(path, "") for paths in [*imported_files.values()] for path in paths)
+        names = {name for name in imported if name.partition(".")[0] in loaded}
+        words = {text.partition(":")[0] for text in self._strings}
+        patterns = {word for word in words if re.fullmatch(r"\w+(\.\w+)*", word)}
+        patterns |= {f"{prefix}*" for prefix in self._prefixes if prefix}
+        for root, pattern, ending in product({*self.roots.values()}, patterns, (".py", "/__init__.py")):
+            files = glob.glob(pattern.replace(".", "/") + ending, root_dir=root)
+            names.update(".".join(Path(file[: -len(ending)]).parts) for file in files)
+        return names
+
+    def list_checksums(self) -> list[tuple[str, str]]:
+        """Return the name and the checksum of each file and data folder, wherever the project is stored."""
+        paths = {*self.sources, *(Path(file.path) for file in self._opened if os.path.isfile(file.path))}
+        paths |= {Path(folder.path) for folder in self._find_data_folders({*self.roots.values()})}
+        return sorted((path.name, checksum_file(path)) for path in paths)
+
+    def list_files_in(self, root: Path) -> list[str]:
+        """Return the small files below ``root`` that the code has read, or names and may read later."""
+        names = {*self._strings, *(file.path for file in self._opened)}
+        paths = {Path(os.path.abspath(root / name)) for name in names if os.path.isfile(root / name)}
+        readable = {path for path in paths if path.is_relative_to(root) and os.access(path, os.R_OK)}
+        files, _ = select_files(readable, {root}, root)
+        return sorted(path.relative_to(root).as_posix() for path in files)
+
     def add_module(self, name: str) -> None:
         """Add the module with the dotted ``name`` and its parent packages, if they belong to the user."""
         top, *parts = name.split(".")
-        if name in self._seen or top in ("", "__main__", "decentral"):
+        if name in self.imports:
             return
-        self._seen.add(name)
+        self.imports.add(name)
+        if top in ("", "__main__", "decentral"):
+            return
         if not (locations := find_user_locations(top)):
             self._packages |= {top} - sys.stdlib_module_names
             return
         if not locations[0].exists():
-            raise ConfigError(f"module {top} was not imported from a plain file; unpack {locations[0]}")
-        self._roots[top] = locations[0].parent
+            self.problem = f"module {top} was not imported from a plain file; unpack {locations[0]}"
+            return
+        self.roots[top] = locations[0].parent
         for depth in range(len(parts) + 1):
             package = [top, *parts[:depth]]
             for location in locations:
@@ -136,8 +236,22 @@ class _Search:
         """Add a code file of ``package``, and everything that it imports or has read."""
         if path in self.sources:
             return
-        self.sources[path] = path.read_bytes() if content is None else content
-        for name in _list_imports(self.sources[path], package) if path.suffix == ".py" else ():
+        try:
+            self.sources[path] = path.read_bytes() if content is None else content
+        except OSError as error:
+            self.problem = f"{path} could not be copied ({error.strerror}); run it again"
+            return
+        nodes = [*ast.walk(parse_source(self.sources[path]))] if path.suffix == ".py" else []
+        for node in nodes:
+            match node:
+                case ast.Constant(value=str(text)):
+                    self._strings.add(text)
+                case ast.Call(args=[first, *_]) if is_import_call(node) and not isinstance(
+                    first, ast.Constant
+                ):
+                    prefix = re.match(r"f?['\"](\w[\w.]*)", ast.unparse(first))
+                    self._prefixes.add(prefix[1] if prefix else "")
+        for name in list_imports(nodes, package):
             self.add_module(name)
         for file in list_opened_files(path):
             if not os.path.exists(file.path) or is_provided(Path(file.path)):
@@ -154,7 +268,7 @@ class _Search:
         """Return whether the code probably finds ``file`` relative to itself or to the working folder."""
         if not os.path.isabs(file.written_as):
             return True
-        folders = {*self._roots.values(), *([self._script.parent] if self._script else [])}
+        folders = {*self.roots.values(), *([self._script.parent] if self._script else [])}
         return any(Path(file.written_as).is_relative_to(folder) for folder in folders) or any(
             _is_beside(Path(file.path), folder) and len(folder.parts) > 3 for folder in folders
         )
@@ -179,7 +293,7 @@ class _Search:
         ]
         portable = {Path(file.path) for file in opened if self._is_portable(file)}
         external = {Path(file.path) for file in opened} - portable - {*self.sources}
-        anchors = {*self._roots.values(), *(path.parent for path in self.sources)}
+        anchors = {*self.roots.values(), *(path.parent for path in self.sources)}
         listed = self._find_data_folders(anchors)
         folders = {Path(folder.path) for folder in listed if self._is_portable(folder)}
         external |= _select_outermost({Path(folder.path) for folder in listed} - folders)
@@ -187,16 +301,16 @@ class _Search:
         uses_cwd = self._script is not None or any(is_relative)
         anchors |= {Path.cwd()} if uses_cwd else set()
         base = _find_common_folder([*anchors, *(path.parent for path in portable | folders)])
-        files, omitted = _select_files(portable - {*self.sources}, anchors, base)
+        files, omitted = select_files(portable - {*self.sources}, anchors, base)
         omitted += _describe_data_folders(folders, {*files}, omitted, anchors, base)
         external_folders = {path if path.is_dir() else path.parent for path in external}
         for path in sorted(external if len(external) <= MAX_OPENED_FILES else external_folders):
-            omitted.append(_describe_omitted(path, "it is outside the folders of your code"))
+            omitted.append(describe_omitted(path, "it is outside the folders of your code"))
 
         def shorten(path: Path) -> str:
             return path.relative_to(base).as_posix()
 
-        roots = sorted(self._roots.items(), key=lambda item: (search_order(item[1]), item[0]))
+        roots = sorted(self.roots.items(), key=lambda item: (search_order(item[1]), item[0]))
         code = UserCode(
             files={shorten(path): content for path, content in sorted({**self.sources, **files}.items())},
             modules={name: shorten(root) for name, root in roots},
@@ -238,7 +352,7 @@ def _describe_data_folders(
     ]
     groups = {_find_group(folder, code_folders) for folder in incomplete}
     groups -= {Path(file["path"]) for file in omitted}
-    return [_describe_omitted(group, "it is a data folder", base) for group in sorted(groups)]
+    return [describe_omitted(group, "it is a data folder", base) for group in sorted(groups)]
 
 
 def _is_beside(path: Path, folder: Path) -> bool:
@@ -260,7 +374,7 @@ def _find_common_folder(folders: Sequence[Path]) -> Path:
     return Path(os.path.commonpath(folders))
 
 
-def _select_files(
+def select_files(
     paths: set[Path], anchors: set[Path], base: Path
 ) -> tuple[dict[Path, bytes], list[OmittedFile]]:
     """Return the contents of the ``paths`` that may be copied, and a description of the others.
@@ -279,10 +393,10 @@ def _select_files(
         members = groups[group]
         secrets = [path for path in members if _may_be_secret(path, group.parent)]
         if sizes[group] > budget or len(members) > MAX_OPENED_FILES:
-            omitted.append(_describe_omitted(group, "it is large", base))
+            omitted.append(describe_omitted(group, "it is large", base))
             continue
         budget -= sizes[group]
-        omitted += [_describe_omitted(path, "it may hold a secret", base) for path in secrets]
+        omitted += [describe_omitted(path, "it may hold a secret", base) for path in secrets]
         files |= {path: path.read_bytes() for path in members if path not in secrets}
     return files, omitted
 
@@ -293,7 +407,7 @@ def _may_be_secret(path: Path, folder: Path) -> bool:
     return any(part.startswith(".") or _SECRET.search(part) for part in parts)
 
 
-def _describe_omitted(path: Path, reason: str, base: Path | None = None) -> OmittedFile:
+def describe_omitted(path: Path, reason: str, base: Path | None = None) -> OmittedFile:
     """Describe a file or folder that is not copied. ``base`` is given if the code finds it relatively."""
     entry = OmittedFile(path=str(path), reason=reason)
     if base is not None:
@@ -312,24 +426,6 @@ def is_provided(path: Path) -> bool:
     with suppress(PreflightError):
         folders += [data_folder(), cache_folder()]
     return any(path.is_relative_to(os.path.abspath(folder)) for folder in folders) or is_installed(path)
-
-
-def _list_imports(source: bytes, package: Sequence[str]) -> Iterator[str]:
-    """Yield the absolute names that ``source``, a file of ``package``, imports anywhere in its code."""
-    try:
-        tree = ast.parse(source)
-    except (SyntaxError, ValueError):  # such a file cannot be imported anyway
-        return
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.level <= len(package):
-            parents = package[: len(package) + 1 - node.level] if node.level else ()
-            module = ".".join([*parents, *filter(None, [node.module])])
-            yield from (f"{module}.{alias.name}" for alias in node.names)
-    for function, call in _list_calls(tree):
-        if function in ("import_module", "__import__"):
-            yield ast.literal_eval(call.args[0])
 
 
 def _list_calls(tree: ast.AST) -> Iterator[tuple[str, ast.Call]]:

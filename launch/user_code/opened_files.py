@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from importlib.util import source_from_cache
@@ -32,15 +33,18 @@ class OpenedFile(NamedTuple):
 
 _opened: defaultdict[str, set[OpenedFile]] = defaultdict(set)
 """The opened files, by the source file of the code that opened them."""
+imported_files: defaultdict[str, set[str]] = defaultdict(set)
+"""The files of the modules that the user's code has imported, by the importing top-level module."""
+listeners: list[Callable[[str, OpenedFile], None]] = []
+"""While a job runs, the last listener gets each file instead, with the top-level module that opens it."""
 
 
 @cache  # an audit hook cannot be removed, so it is added only once
 def watch_opened_files() -> None:
-    """Start to record the files that the user's code reads in this process, but not in its children."""
-    launcher = os.getpid()
+    """Start to record the files that the user's code reads in this process and in its forks."""
 
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
-        if event in {"open", "os.listdir", "os.scandir"} and os.getpid() == launcher:
+        if event in {"open", "os.listdir", "os.scandir"}:
             with suppress(OSError, TypeError, ValueError):  # for example, the argument is a descriptor
                 name, frame = os.fsdecode(arguments[0]), sys._getframe().f_back
                 if event == "open":
@@ -68,20 +72,28 @@ def _record(name: str, flags: int, frame: FrameType | None) -> None:
         return
     if frame.f_code.co_filename.startswith("<frozen importlib"):
         name = source_from_cache(name) if name.endswith(".pyc") else name
-        if _opened:  # the module runs again, and may read other files than before
+        if _opened and not listeners:  # the module runs again, and may read other files than before
             _opened.pop(os.path.realpath(name), None)
-    if (source := _find_user_code(frame)) is not None:
-        _opened[os.path.realpath(source)].add(OpenedFile(os.path.abspath(name), name))
+    if (caller := _find_user_code(frame)) is None:
+        return
+    file = OpenedFile(os.path.abspath(name), name)
+    module = str(caller.f_globals.get("__name__")).partition(".")[0]
+    if listeners:
+        listeners[-1](module, file)
+        return
+    _opened[os.path.realpath(caller.f_code.co_filename)].add(file)
+    if frame.f_code.co_filename.startswith("<frozen importlib"):
+        imported_files[module].add(file.path)
 
 
-def _find_user_code(frame: FrameType | None) -> str | None:
-    """Return the source file of the innermost caller that belongs to the user.
+def _find_user_code(frame: FrameType | None) -> FrameType | None:
+    """Return the frame of the innermost caller that belongs to the user.
 
     The result is None if decentral opens the file, or if a library opens it while the library is imported.
     """
     while frame is not None and str(frame.f_globals.get("__name__")).partition(".")[0] != "decentral":
         if not is_installed(frame.f_code.co_filename):
-            return frame.f_code.co_filename
+            return frame
         if frame.f_code.co_name == "<module>":
             break
         frame = frame.f_back

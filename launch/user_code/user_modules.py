@@ -26,11 +26,11 @@ from decentral.launch.experiment.registry import IMPORT_FAILURES, custom_module_
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.run_folder.code_copies import CODE_FOLDER, read_user_code
 from decentral.launch.user_code.imports import (
-    find_loaded_modules,
     list_experiment_folders,
     search_order,
     use_folders,
 )
+from decentral.launch.user_code.needed_code import Inventory, find_class_names
 from decentral.launch.user_code.opened_files import watch_opened_files
 from decentral.probe import check_permissions, hash_files
 from decentral.system import HAS_POSIX_PERMISSIONS
@@ -62,7 +62,7 @@ class UserModules:
 
     Attributes:
         modules: the top-level modules that the experiment file refers to as ``module:Class``. Other modules
-            from the same folders are included if they have been imported.
+            from the same folders are included if the code needs them.
         imports: the full dotted names of the modules that the experiment file refers to.
     """
 
@@ -70,6 +70,8 @@ class UserModules:
     imports: tuple[str, ...] = ()
     required: tuple[str, ...] = ()
     """The installed modules that tasks list in ``required_modules``, because they import them lazily."""
+    other_files: tuple[tuple[str, str], ...] = ()
+    """The small files that the modules read, each as the folder of a module and a path inside it."""
 
     @property
     def files(self) -> dict[str, list[str]]:
@@ -78,6 +80,9 @@ class UserModules:
         for module in self.modules:
             if module.files:
                 found.setdefault(str(module.root), []).extend(module.files)
+        for folder, name in self.other_files:
+            if name not in found[folder]:
+                found[folder].append(name)
         return found
 
     @property
@@ -110,14 +115,19 @@ def find_user_modules(arms: Iterable[Arm]) -> UserModules:
     roots = {module.root for module in map(locate_module, top_level) if module is not None and module.files}
     if roots & {*(folders := list_experiment_folders())}:  # a repeated run has several such folders
         roots.update(folders)
-    found = filter(None, map(locate_module, sorted(top_level | find_loaded_modules(roots))))
+    roots = {root.resolve() for root in roots}
+    inventory = Inventory(arms)
+    neighbors = {name for name, root in inventory.roots.items() if root in roots}
+    found = filter(None, map(locate_module, sorted(top_level | neighbors)))
     # Agents and resumed runs search the folders in the order of this list.
     modules = tuple(sorted(found, key=lambda module: search_order(module.root)))
     required = set[str]()
     for task in {arm.data.name for arm in arms if arm.train.mode != "none"}:
         with suppress(ConfigError):  # the task of an old run may be gone, which is reported where it is used
             required.update(getattr(resolve("task", task), "required_modules", ()))
-    return UserModules(modules, imports, tuple(sorted(required)))
+    folders = sorted({module.root for module in modules if module.files})
+    beside = tuple((str(root), name) for root in folders for name in inventory.list_files_in(root.resolve()))
+    return UserModules(modules, imports, tuple(sorted(required)), beside)
 
 
 def named_modules(arms: Iterable[Arm]) -> set[str]:
@@ -181,13 +191,6 @@ def make_importable(arms: Iterable[Arm], *folders: Path, sweep: object = None, r
     use_folders(names, folders, reload=reload)
 
 
-def find_class_names(value: object) -> set[str]:
-    """Return all strings of the form ``module:Class`` inside a nested TOML value."""
-    if isinstance(value, dict | list | tuple):
-        return set[str]().union(*map(find_class_names, value.values() if isinstance(value, dict) else value))
-    return {value} if isinstance(value, str) and custom_module_name(value) else set()
-
-
 def make_recorded_importable(
     arms: Iterable[Arm], manifest: Mapping[str, Any], run: Path | None = None
 ) -> None:
@@ -224,7 +227,8 @@ def find_changed_modules(manifest: Mapping[str, Any], user_modules: UserModules)
     return [
         f"module {module.name} in {module.root} has changed since the run started"
         for module in user_modules.modules
-        if (recorded.get(module.name) or {}).get("hash") != module.digest
+        if module.name in recorded
+        and recorded[module.name].get("hash") != module.digest
         # The copies in a run folder were checked when they were made importable, and may lack unused files.
         and f"/{CODE_FOLDER}/" not in f"{module.root.as_posix()}/"
     ]
@@ -253,6 +257,7 @@ def import_user_modules(modules: Iterable[str]) -> None:
         PreflightError: a module cannot be imported.
     """
     for module in modules:
+        watch_opened_files()
         try:
             importlib.import_module(module)
         except IMPORT_FAILURES as error:

@@ -40,6 +40,9 @@ from decentral.launch.protocol import CheckpointMessage, FromWorker, InlineNodeL
 from decentral.launch.run_folder.checkpoints import load_checkpoint
 from decentral.launch.run_folder.folder import JobFolder, address_table_path
 from decentral.launch.trainers.local import LocalLearning
+from decentral.launch.user_code.late_files import (
+    ReadRecorder,
+)
 from decentral.launch.worker.agent_channel import AgentChannel
 from decentral.launch.worker.checkpointing import CheckpointCommitter, WorkerSaver, save_model
 from decentral.launch.worker.inline_job import create_inline_job
@@ -107,7 +110,8 @@ class WorkerProcess:
                 n + 1: self._run_inline_job if self.load_command.inline else self._run_timekeeper,
             }
             try:
-                roles.get(self.number, self._run_node)(agent)
+                with ReadRecorder().record([self.folder.path]):
+                    roles.get(self.number, self._run_node)(agent)
             finally:  # the agent repeats SIGTERM, and the code below would not catch the exception
                 signal.signal(signal.SIGTERM, signal.SIG_IGN)
             exit_code = 0
