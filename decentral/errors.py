@@ -157,7 +157,7 @@ def format_toml_value(value: object) -> str:
 
     Long values are shortened, except for paths.
     """
-    text = _NOT_SET if value is None else format_toml(value)
+    text = _NOT_SET if value is None else format_toml(value, padding="")
     keep_whole = isinstance(value, Path) or len(text) <= _MAX_VALUE_LENGTH
     return text if keep_whole else text[: _MAX_VALUE_LENGTH - 3] + "..."
 

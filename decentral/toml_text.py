@@ -8,19 +8,21 @@ from collections.abc import Mapping
 from pathlib import Path
 
 
-def format_entries(table: Mapping[str, object]) -> list[str]:
+def format_entries(table: Mapping[str, object], padding: str = " ") -> list[str]:
     """Return ``key = value`` for each entry of ``table`` that is not None."""
     return [
-        f"{_format_key(str(key))} = {format_toml(item)}" for key, item in table.items() if item is not None
+        f"{_format_key(str(key))} = {format_toml(item, padding)}"
+        for key, item in table.items()
+        if item is not None
     ]
 
 
-def format_toml(value: object) -> str:
-    """Return ``value`` as one line of TOML. A type that TOML lacks is formatted with ``str``."""
+def format_toml(value: object, padding: str = " ") -> str:
+    """Return ``value`` as one line of TOML, with ``padding`` inside the braces of each table."""
     if isinstance(value, Mapping):
-        return "{" + ", ".join(format_entries(value)) + "}"
+        return "{" + padding + ", ".join(format_entries(value, padding)) + padding + "}"
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(format_toml, value)) + "]"
+        return "[" + ", ".join(format_toml(item, padding) for item in value) + "]"
     if isinstance(value, int | str | Path):
         return json.dumps(value, ensure_ascii=False, default=str)
     return str(value)

@@ -28,10 +28,7 @@ from decentral.launch.reuse import recheck_identity
 from decentral.launch.run_folder.checkpoints import Checkpoint, find_latest_checkpoint
 from decentral.launch.run_folder.folder import LOCK_FILE, FolderLock, JobFolder
 from decentral.launch.run_folder.manifest import Job, Manifest, Outcome
-from decentral.launch.user_code.late_files import (
-    find_changed_file,
-    read_late_files,
-)
+from decentral.launch.user_code.late_files import find_changed_file, read_late_files
 from decentral.system import retry_while_in_use
 
 _WRITE_PAUSE_FACTOR = 20

@@ -136,7 +136,9 @@ def run(
     folder, scope = None, ExitStack()
     try:
         scope.enter_context(isolate_imports())
-        overrides = [f"{key}={format_toml(_convert(value, key))}" for key, value in (set or {}).items()]
+        overrides = [
+            f"{key}={format_toml(_convert(value, key), padding='')}" for key, value in (set or {}).items()
+        ]
         if isinstance(experiment, Mapping):
             text: str | None = "".join(f"{line}\n" for line in format_entries(_convert(experiment)))
             path, base_folder = Path("(dictionary)"), Path()

@@ -63,12 +63,7 @@ from decentral.launch.progress.watch import RunStatus, read_status
 from decentral.launch.reuse import assign_identities, reuse_finished, warn_about_part
 from decentral.launch.run_folder.code_copies import CODE_FOLDER, UserCode, read_user_code
 from decentral.launch.run_folder.experiment_file import read_original_text, write_experiment_file
-from decentral.launch.run_folder.folder import (
-    TUNING,
-    FolderLock,
-    RunFolder,
-    create_run_folder,
-)
+from decentral.launch.run_folder.folder import TUNING, FolderLock, RunFolder, create_run_folder
 from decentral.launch.run_folder.input_files import (
     copy_input_files,
     read_input_files,
@@ -78,10 +73,7 @@ from decentral.launch.run_folder.input_files import (
 from decentral.launch.run_folder.launcher_files import top_level_folder
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest, Outcome, get_code_versions
 from decentral.launch.trainers.fingerprint import fingerprint_job
-from decentral.launch.user_code.late_files import (
-    add_late_files,
-    read_late_files,
-)
+from decentral.launch.user_code.late_files import add_late_files, read_late_files
 from decentral.launch.user_code.needed_code import collect_user_code
 from decentral.launch.user_code.script_code import record_script_line
 from decentral.launch.user_code.user_modules import (

@@ -31,9 +31,7 @@ from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.trainers.devices import choose_device
 from decentral.launch.trainers.fingerprint import check_compiled, compute_fingerprint
 from decentral.launch.trainers.local import load_learning, load_task
-from decentral.launch.user_code.late_files import (
-    ReadRecorder,
-)
+from decentral.launch.user_code.late_files import ReadRecorder
 from decentral.launch.worker.agent_channel import ProgressReporter
 from decentral.launch.worker.inline_job import create_inline_job
 from decentral.launch.worker.workload import build_workload

@@ -25,11 +25,7 @@ from decentral.installed import is_installed
 from decentral.launch.experiment.registry import IMPORT_FAILURES, custom_module_name, resolve
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.run_folder.code_copies import CODE_FOLDER, read_user_code
-from decentral.launch.user_code.imports import (
-    list_experiment_folders,
-    search_order,
-    use_folders,
-)
+from decentral.launch.user_code.imports import list_experiment_folders, search_order, use_folders
 from decentral.launch.user_code.needed_code import Inventory, find_class_names
 from decentral.launch.user_code.opened_files import watch_opened_files
 from decentral.probe import check_permissions, hash_files

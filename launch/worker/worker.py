@@ -40,9 +40,7 @@ from decentral.launch.protocol import CheckpointMessage, FromWorker, InlineNodeL
 from decentral.launch.run_folder.checkpoints import load_checkpoint
 from decentral.launch.run_folder.folder import JobFolder, address_table_path
 from decentral.launch.trainers.local import LocalLearning
-from decentral.launch.user_code.late_files import (
-    ReadRecorder,
-)
+from decentral.launch.user_code.late_files import ReadRecorder
 from decentral.launch.worker.agent_channel import AgentChannel
 from decentral.launch.worker.checkpointing import CheckpointCommitter, WorkerSaver, save_model
 from decentral.launch.worker.inline_job import create_inline_job
