@@ -23,7 +23,7 @@ class PerSample:
 
     def __call__(self, batch: torch.Tensor) -> torch.Tensor:
         if self.keeps_batch_axis:
-            return torch.cat([self.transform(sample) for sample in batch.split(1)])
+            return torch.cat([self.transform(sample) for sample in torch.split(batch, 1)])
         return torch.stack([self.transform(sample) for sample in batch.unbind()])
 
 

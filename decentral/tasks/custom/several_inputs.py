@@ -55,7 +55,7 @@ def pack_inputs(columns: Sequence[AnyArray], targets: AnyArray) -> PackedSplit:
 
 def unpack_inputs(layout: Layout, prepare_first: Prepare, prepare_other: Prepare, batch: torch.Tensor) -> Any:
     """Separate the inputs in a ``batch`` of a ``PackedSplit``, and prepare each for the model."""
-    parts = batch.split([prod(shape) for shape, _ in layout], dim=1)
+    parts = torch.split(batch, [prod(shape) for shape, _ in layout], dim=1)
     first, *others = (
         part.reshape(-1, *shape).to(dtype).contiguous()
         for part, (shape, dtype) in zip(parts, layout, strict=True)
