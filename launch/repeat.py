@@ -35,9 +35,9 @@ from decentral.launch.session import (
     run_experiment,
 )
 from decentral.launch.user_code.imports import find_user_locations, use_folders
-from decentral.launch.user_code.needed_code import find_package_versions
+from decentral.launch.user_code.needed_code import find_class_names, find_package_versions
 from decentral.launch.user_code.opened_files import list_opened_files, watch_opened_files
-from decentral.launch.user_code.user_modules import find_class_names, locate_module
+from decentral.launch.user_code.user_modules import locate_module
 from decentral.system import link_path
 
 
