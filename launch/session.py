@@ -900,6 +900,9 @@ def load_experiment(folder: RunFolder, name: str = "resolved.json") -> Experimen
             if data and data["partition"]["name"] == "file" and data["validation"]:
                 # Up to commit a525c882, partition files did not count the validation samples.
                 data["partition"]["settings"].setdefault("numbering", "without_validation")
+            if arm["network"]["name"] == "star":  # Up to a525c882, stragglers had this fixed minimum.
+                star = arm["network"]["settings"]
+                star.setdefault("min_mbps", min(1.0, star["fast_mbps"]) if star["stragglers"] else None)
         return Experiment.model_validate_json(json.dumps({**content, "source": text}))
     except OSError as error:
         raise ConfigError(

@@ -38,7 +38,8 @@ __all__ = [
     "Star",
 ]
 
-MIN_STRAGGLER_MBPS = 1.0  # the minimum for stragglers, because a normal sample can be tiny or negative
+MIN_STRAGGLER_MBPS = 1.0  # the highest default of Star.min_mbps
+_STRAGGLER_SD_MBPS = 0.5  # as in the DivShare paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,30 +62,31 @@ class Star(LinkSettings):
     """Each node has its own link to a central switch. Some nodes, the stragglers, have a slow link.
 
     Fast nodes have a bandwidth of exactly ``fast_mbps``. The bandwidth of each straggler is drawn from a
-    normal distribution with mean ``fast_mbps`` / ``straggler_factor`` and standard deviation ``sd_mbps``, and
-    is at least 1 Mbit/s. Upload and download bandwidth are equal. This is the network of section 5.1 of the
-    DivShare paper (algorithms.md 11.2).
+    normal distribution with mean ``fast_mbps`` / ``straggler_factor`` and standard deviation ``sd_mbps``.
+    Upload and download bandwidth are equal. This is the network of section 5.1 of the DivShare paper
+    (algorithms.md 11.2).
 
     Args:
         fast_mbps: B, the bandwidth of every node that is not a straggler, in Mbit/s.
         stragglers: s, the number of stragglers, which are nodes with a slow link.
         straggler_factor: f_s, how many times slower the stragglers' links are. The mean bandwidth of the
             stragglers is ``fast_mbps`` divided by ``straggler_factor``.
-        sd_mbps: The standard deviation of the stragglers' bandwidth, in Mbit/s.
+        sd_mbps: The standard deviation of the stragglers' bandwidth, in Mbit/s. The default is 0.5, or half
+            of their mean bandwidth if that is less.
+        min_mbps: The lowest bandwidth that a straggler can get, in Mbit/s. The default is 1, or a tenth of
+            the stragglers' mean bandwidth if that is less.
         which: How the stragglers are chosen. ``"random"`` draws them with the job's seed. If you increase
             ``stragglers`` and keep the seed, the existing stragglers and their bandwidths stay the same.
             ``"first"`` takes the nodes with the lowest numbers, as in the experiments of the DivShare paper.
         latency_ms: The one-way latency between a node and the central switch that connects all nodes, in
             milliseconds. The latency between two nodes is twice this value.
-
-    Deviation: if ``fast_mbps`` is below 1, the minimum bandwidth of a straggler is ``fast_mbps`` instead of 1
-    Mbit/s.
     """
 
     fast_mbps: Rate = 60.0
     stragglers: Annotated[int, Ge(0)] = 0
     straggler_factor: Annotated[float, Ge(1), Le(1e6)] = 5.0
-    sd_mbps: Annotated[float, Ge(0), Le(1e9)] = 0.5
+    sd_mbps: Annotated[float, Ge(0), Le(1e9)] | None = None
+    min_mbps: Rate | None = None
     which: Literal["random", "first"] = "random"
     latency_ms: Milliseconds = 1.0
 
@@ -104,9 +106,19 @@ class Star(LinkSettings):
         deviations = rng.standard_normal(n)[: self.stragglers]
         slow = (order if self.which == "random" else np.arange(n))[: self.stragglers]
         rates = np.full(n, self.fast_mbps)
-        drawn = self.fast_mbps / self.straggler_factor + self.sd_mbps * deviations
-        rates[slow] = np.maximum(min(MIN_STRAGGLER_MBPS, self.fast_mbps), drawn)
-        return self._model(n, seeds, latency_ms=2 * self.latency_ms, uplink_mbps=rates, downlink_mbps=rates)
+        mean_mbps = self.fast_mbps / self.straggler_factor
+        sd_mbps = min(_STRAGGLER_SD_MBPS, mean_mbps / 2) if self.sd_mbps is None else self.sd_mbps
+        min_mbps = self.min_mbps or min(MIN_STRAGGLER_MBPS, mean_mbps / 10)
+        rates[slow] = np.maximum(min_mbps, mean_mbps + sd_mbps * deviations)
+        note = None
+        if self.stragglers and self.min_mbps is None and sd_mbps > mean_mbps / 2:
+            note = (
+                f"sd_mbps = {sd_mbps:g} is large for stragglers with a mean of {mean_mbps:g} Mbit/s. "
+                f"Bandwidths below {min_mbps:g} Mbit/s are raised to that minimum, which raises the mean"
+            )
+        return self._model(
+            n, seeds, latency_ms=2 * self.latency_ms, uplink_mbps=rates, downlink_mbps=rates, made_of=note
+        )
 
     def without_stragglers(self) -> Star:
         """Return a copy of these settings in which all nodes are fast."""

@@ -372,6 +372,7 @@ class Node:
         Raises:
             RunFailed: The algorithm returned before its last round, so its neighbors would wait forever.
         """
+        self._evaluator.evaluate_before(self._now())  # Undoing the round must not change earlier points.
         if early:
             self._model.undo_round()
         elif not self._rounds_finished:
@@ -380,7 +381,6 @@ class Node:
                 "loop over node.rounds() run to the end"
             )
         serving = self._requests.rule is not None
-        self._evaluator.evaluate_before(self._now())
         # A node that answers requests keeps its send queue, because the requesters wait for their answers.
         drop = not self._synchronous and not serving
         if self._schedule.merge_at_end:
@@ -958,8 +958,8 @@ class Node:
     def _idle_until(self, until_ns: int) -> None:
         """Let time pass until ``until_ns`` without training. The time counts as waiting time."""
         now_ns = self._now()
+        self._evaluator.evaluate_before(max(now_ns, until_ns))  # The node may lose its model next.
         if until_ns > now_ns:
-            self._evaluator.evaluate_before(until_ns)
             self._timer.enqueue_until(until_ns)
             _, arrived = self._communicator.compute(lambda poll: None, until_ns - now_ns, patient=True)
             self._wait_ns += until_ns - now_ns
@@ -1025,6 +1025,7 @@ class Node:
         for message in messages:
             kind = message.kind
             if kind is _MODEL_REPLY:
+                self._evaluator.evaluate_before(self._now())
                 self._rejoiner.accept_model(message)
             elif kind is _MERGE:
                 self._final_averager.accept_part(message)

@@ -279,9 +279,13 @@ def _find_algorithm_problems(
         yield format_problem("fragments.count", count, f"{name} sends whole models", advice)
     broken = () if timeline is None else timeline.outage_periods
     losses: list[tuple[str, float | None]] = [("network.message_loss", loss)] if loss else []
-    losses += [
-        (format_key_location(place, "until_s"), None) for place, period in broken if period.until_s is None
-    ][:1]
+    endless = [format_key_location(place, "until_s") for place, period in broken if period.until_s is None]
+    if endless and arm.run.merge_at_end:  # The time limit does not end the final merge.
+        losses.append((endless[0], None))
+    elif endless and traits.synchronous and arm.run.time_limit_s is None:
+        expectation = f"{name} waits for every message, so an endless outage would block the job forever"
+        advice = "set this key or run.time_limit_s, or use an asynchronous algorithm"
+        yield format_problem(endless[0], None, expectation, advice)
     synchronous = traits.synchronous
     has_contacts = timeline is not None and timeline.contacts is not None
     if has_contacts and arm.run.merge_at_end:
@@ -293,7 +297,7 @@ def _find_algorithm_problems(
         expectation = f"{name} would wait forever after the last contact"
         yield format_problem("run.time_limit_s", None, expectation, "add for example time_limit_s = 3600")
     for key, value in losses if synchronous or arm.run.merge_at_end else ():
-        subject = name if synchronous else "run.merge_at_end = true"
+        subject = "run.merge_at_end = true" if arm.run.merge_at_end else name
         expectation = f"{subject} waits for every message, so one lost message would block the job forever"
         yield format_problem(
             key, value, expectation, "use settings that only delay messages, or an asynchronous algorithm"

@@ -42,6 +42,7 @@ from decentral.launch.plan.durations import estimate_round_s, sample_links, send
 from decentral.launch.plan.equivalent_arms import equivalent_arm_notes
 from decentral.launch.plan.executor_choice import HOW_TO_GET_LINUX, NEEDS_LINUX
 from decentral.launch.plan.gradient_checks import describe_unused_optimizer, find_gradient_problems
+from decentral.launch.plan.idle_settings import describe_idle_settings
 from decentral.launch.plan.per_node import local_test_set_notes, per_node_notes
 from decentral.launch.plan.plan import representative_jobs
 from decentral.launch.plan.problems import (
@@ -348,6 +349,7 @@ def study_notes(study: Study, fallbacks: Mapping[str, str]) -> list[str]:
     return [
         *equivalent_arm_notes(study.first_jobs),
         *arm_notes,
+        *describe_idle_settings(study.jobs),
         *unequal_compute_notes(study.jobs),
         *_missing_topology_notes(study.first_jobs),
         *_duration_notes(representative_jobs(study)),

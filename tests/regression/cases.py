@@ -53,7 +53,14 @@ COMMON = {
     "seeds": [SEED],
     "data": {"name": "regression_tasks:MLP", "partition": {"name": "dirichlet", "alpha": 0.5}},
     "train": {"lr": 0.05, "batch": 8, "local_steps": 2},
-    "network": {"name": "star", "fast_mbps": 3.0, "stragglers": 2, "latency_ms": 0.1},
+    "network": {
+        "name": "star",
+        "fast_mbps": 3.0,
+        "stragglers": 2,
+        "sd_mbps": 0.5,
+        "min_mbps": 1.0,
+        "latency_ms": 0.1,
+    },
     "compute": {"time_per_round": 0.01, "jitter": 0.2},
     "run": {"max_rounds": 8, "time_limit_s": 2.0, "test_every_s": 0.04},
 }

@@ -64,11 +64,22 @@ class TestStar:
         assert abs(slow.mean() - 15.0) < 0.11
         assert abs(slow.std() - 0.5) < 0.08
 
-    def test_straggler_bandwidth_is_clipped_at_one_megabit(self) -> None:
-        rates = Star(fast_mbps=4.0, stragglers=200, straggler_factor=4.0).build(200, SEEDS).uplink_bps
+    def test_straggler_bandwidth_is_clipped_at_the_minimum(self) -> None:
+        rates = Star(fast_mbps=5.0, stragglers=200, min_mbps=1.0).build(200, SEEDS).uplink_bps
         assert rates.min() == MBPS
         assert 50 < (rates == MBPS).sum() < 150
-        assert (Star(fast_mbps=0.5, stragglers=3).build(6, SEEDS).uplink_bps == MBPS / 2).all()
+
+    @pytest.mark.parametrize(("factor", "mbps"), [(2.0, 1.0), (5.0, 0.4), (10.0, 0.2), (1000.0, 0.002)])
+    def test_stragglers_of_a_slow_network_get_their_bandwidth(self, factor: float, mbps: float) -> None:
+        exact = Star(fast_mbps=2.0, stragglers=4, straggler_factor=factor, sd_mbps=0.0).build(4, SEEDS)
+        assert exact.uplink_bps == pytest.approx(mbps * MBPS)
+        drawn = Star(fast_mbps=2.0, stragglers=2500, straggler_factor=factor).build(2500, SEEDS)
+        assert drawn.uplink_bps.mean() == pytest.approx(mbps * MBPS, rel=0.05)  # five standard errors
+        assert drawn.made_of is None
+
+    def test_a_deviation_that_raises_the_mean_gets_a_note(self) -> None:
+        model = Star(fast_mbps=1.0, stragglers=2, sd_mbps=0.5).build(4, SEEDS)
+        assert "below 0.02 Mbit/s are raised" in str(model.made_of)
 
     def test_the_first_nodes_or_a_seeded_subset_are_slow(self) -> None:
         """Adding stragglers keeps the existing stragglers and their bandwidths."""

@@ -1,0 +1,204 @@
+"""Properties that hold for every experiment, checked on seeded random experiments.
+
+``generate(seed)`` from ``tests.support.random_experiments`` returns the keys of a failing test.
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections import defaultdict
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from decentral.launch.executors.cluster import ClusterExecutor
+from decentral.launch.executors.executor import Executor
+from decentral.launch.experiment.reference import component_docs, table_docs
+from decentral.launch.experiment.schema import COMPONENT_KEYS
+from decentral.launch.plan.idle_settings import describe_idle_settings
+from decentral.launch.run_folder.folder import JobFolder
+from tests.support.harness import run
+from tests.support.random_experiments import EXCUSED, VALUES, Keys, build, generate
+from tests.support.resumed_runs import read_reproducible_output, run_or_resume
+
+pytestmark = pytest.mark.slow
+
+Events = list[dict[str, Any]]
+
+
+def list_seeds(quick: int, total: int) -> list[Any]:
+    """Return ``total`` seeds, of which CI runs the first ``quick``."""
+    return [
+        *range(quick),
+        *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(quick, total)),
+    ]
+
+
+def read_events(folder: Path) -> Events:
+    """Return a job's models and events in a fixed order, without the headers, which repeat the settings."""
+    found = read_reproducible_output(JobFolder(folder))
+    return sorted((event for event in found if event.get("event") != "header"), key=str)
+
+
+def run_keys(keys: Keys, folder: Path, executor: Executor | None = None) -> Events:
+    study = build(keys)
+    assert study is not None, keys
+    run(study.jobs[0].arm, folder, executor=executor)
+    return read_events(folder)
+
+
+def test_every_key_is_generated_or_excused() -> None:
+    """The settings of datasets are left to the tests of each task."""
+    kinds = [kind for kind in COMPONENT_KEYS if kind not in ("task", "mix")]
+    tables = [*table_docs(), *(table for kind in kinds for table in component_docs(kind))]
+    keys = set()
+    for table in tables:
+        if (component := f"{table.path}:{table.component}") in EXCUSED:
+            keys.add(component)
+        else:
+            keys |= {f"{table.path}.{key.name}".lstrip(".") for key in table.keys}
+    assert keys - {table.path for table in tables} == {*VALUES, *EXCUSED, "data.name"}
+
+
+@pytest.mark.parametrize("seed", list_seeds(6, 108))
+def test_the_executors_agree(seed: int, tmp_path: Path) -> None:
+    keys = generate(seed)
+    with closing(ClusterExecutor()) as processes:
+        assert run_keys(keys, tmp_path / "processes", processes) == run_keys(keys, tmp_path / "inline"), keys
+
+
+@pytest.mark.parametrize("seed", list_seeds(12, 270))
+def test_a_resumed_job_agrees(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    keys = generate(seed)
+    study = build(keys | {"checkpoint.every": 1})
+    assert study is not None
+    arm = study.jobs[0].arm
+    opportunities = run_or_resume(arm, JobFolder(tmp_path / "whole"), monkeypatch)
+    resumed = JobFolder(tmp_path / "resumed")
+    kill_at = random.Random(seed).randint(1, opportunities or 1)
+    while run_or_resume(arm, resumed, monkeypatch, kill_at) is not None:  # It was too late for a checkpoint.
+        shutil.rmtree(resumed.path)
+        kill_at //= 2
+        if not kill_at:
+            pytest.skip("the job ends before its first checkpoint")
+    run_or_resume(arm, resumed, monkeypatch)
+    assert read_events(resumed.path) == run_keys(keys, tmp_path / "plain"), keys
+
+
+def read_history(events: Events, before_s: float) -> dict[tuple[str, str], list[Any]]:
+    """Return the rounds, privacy attacks and curves of each log before ``before_s``.
+
+    A curve keeps its value until its next point, so points that repeat a value are left out. So are a point's
+    byte counters, which are read when the point is logged, and not at the point's time.
+    """
+    history = defaultdict[tuple[str, str], list[Any]](list)
+    earlier = [event for event in events if event.get("time_s", before_s) < before_s]
+    for event in sorted(earlier, key=lambda event: event["time_s"]):
+        name = event["log"], event["event"]
+        if event["event"] in ("round", "leakage"):
+            history[name].append(event)
+        elif event["event"] == "evaluation" and not event["final"]:
+            metrics = {key: value for key, value in event.items() if key.startswith(("test_", "consensus"))}
+            if not history[name] or history[name][-1][1] != metrics:
+                history[name].append((event["time_s"], metrics))
+    return dict(history)
+
+
+KNOWN_LIMIT_FAULTS = {
+    210: "swarm logs a privacy attack before the limit only if the job lasts longer",
+    216: "the history of adpsgd depends on the time limit",
+    453: "swarm logs a privacy attack before the limit only if the job lasts longer",
+    459: "the point at which an adpsgd node rejoins depends on the time limit",
+    483: "the history of teleportation depends on run.max_rounds",
+}
+
+
+@pytest.mark.parametrize("seed", list_seeds(27, 540))
+def test_a_later_limit_keeps_the_history(seed: int, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    if seed in KNOWN_LIMIT_FAULTS:
+        request.applymarker(pytest.mark.xfail(reason=KNOWN_LIMIT_FAULTS[seed], strict=True))
+    keys = generate(seed) | {"run.merge_at_end": False}
+    if "run.time_limit_s" in keys:
+        longer = run_keys(keys | {"run.time_limit_s": 12.0}, tmp_path / "later")
+        for limit_s in (keys["run.time_limit_s"], random.Random(seed).choice([1.01, 1.25, 2.1, 4.1])):
+            if build(limited := keys | {"run.time_limit_s": limit_s}):
+                shorter = run_keys(limited, tmp_path / str(limit_s))
+                assert read_history(shorter, limit_s) == read_history(longer, limit_s), limited
+    if rounds := keys.get("run.max_rounds"):
+        shorter = run_keys(keys, tmp_path / "fewer")
+        longer = run_keys(keys | {"run.max_rounds": rounds + 3}, tmp_path / "more")
+        ends_s = [
+            each["time_s"] for each in shorter if each.get("event") == "round" and each["round"] == rounds
+        ]
+        end_s = min(
+            ends_s, default=float("inf")
+        )  # The first node that stops changes what the others receive.
+        assert read_history(shorter, end_s) == read_history(longer, end_s), keys
+
+
+MAY_CHANGE_NOTHING = {
+    "acts only when a bound is reached": "run.max_rounds run.time_limit_s algorithm.request_timeout_s "
+    "algorithm.limit network.min_mbps network.tcp_window_bytes",
+    "acts only if messages queue up or overlap": "algorithm.flush algorithm.queue network.abort_on_flush "
+    "network.concurrency network.contention network.incoming network.sharing_tolerance",
+    "may choose the same nodes": "network.which compute.slow_which algorithm.roles topology.roles",
+    "may give the same small graph": "topology.rows topology.columns topology.dynamic topology.per_fragment",
+    "acts only every few rounds": "algorithm.beta privacy.measures privacy.samples",
+    "may delay no message past the moment of its use": "network.jitter_ms",
+    "may only change the speed": "train.compile",
+    "cannot be removed if it is inherited with `like`": "compute.recipients",
+}
+"""The keys whose effect depends on the course of the job, so that no note can be expected, by reason."""
+
+
+@pytest.mark.parametrize("seed", list_seeds(6, 162))
+def test_a_key_has_an_effect_or_gets_a_note(seed: int, tmp_path: Path) -> None:
+    """Each key is reset to its default in turn. A key with a note must not change anything."""
+    keys = generate(seed)
+    study = build(keys)
+    assert study is not None
+    noted = {note.partition(" = ")[0].replace("[0]", "") for note in describe_idle_settings(study.jobs)}
+    expected = run_keys(keys, tmp_path / "all")
+    unchanged = set()
+    for key in sorted(keys.keys() & VALUES.keys()):
+        removed = "timeline." if key == "timeline.from_s" and key in noted else key
+        fewer = {
+            name: value for name, value in keys.items() if removed not in (name, name.split(".")[0] + ".")
+        }
+        other = build(fewer)
+        if other is None or other.jobs[0].arm == study.jobs[0].arm:
+            noted.discard(key)
+        elif run_keys(fewer, tmp_path / key) == expected:
+            unchanged.add(key)
+    assert noted <= unchanged, f"false notes for {noted - unchanged}: {keys}"
+    silent = unchanged - noted - find_masked_keys(keys) - set(" ".join(MAY_CHANGE_NOTHING.values()).split())
+    assert not silent, f"no effect and no note for {silent}: {keys}"
+
+
+def find_masked_keys(keys: Keys) -> set[str]:
+    """Return the keys that this experiment overrides in a way that needs no note."""
+    prefixes: list[str] = []
+    if keys["algorithm.name"] in ("alone", "centralized") or keys.keys() & {
+        "timeline.away",
+        "timeline.cut",
+        "mobility.range_m",
+    }:
+        return set(keys)  # The nodes may never communicate.
+    if "train.mode" in keys:
+        prefixes += ["train.", "data.", "evaluate.", "privacy.", "adversaries.", "run.init"]
+    if "timeline.latency_ms" in keys:
+        prefixes += ["network.latency", "algorithm.server_latency_ms"]
+    if "timeline.rate_mbps" in keys:
+        prefixes += ["network.fast_mbps", "network.straggler", "network.sd_mbps", "network.mode"]
+    if "algorithm.server_latency_ms" in keys:
+        prefixes.append("network.latency")
+    if keys["network.name"] == "ideal":  # Extra bytes take no time.
+        prefixes += ["network.overhead_bytes", "network.tcp"]
+    if "run.test_every_s" in keys:
+        prefixes.append("run.test_after")
+    if "timeline.from_s" in keys or "timeline.until_s" in keys:  # The period may contain no event.
+        prefixes.append("timeline.")
+    return {key for key in keys if key.startswith(tuple(prefixes))}
