@@ -11,11 +11,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.errors import format_problem
+from decentral.errors import format_problem, merge_arm_problems
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
-from decentral.launch.plan.problems import merge_arm_problems
 from decentral.network.model import without_repeats
 
 
