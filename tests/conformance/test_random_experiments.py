@@ -109,10 +109,10 @@ def read_history(events: Events, before_s: float) -> dict[tuple[str, str], list[
 
 KNOWN_LIMIT_FAULTS = {
     210: "swarm logs a privacy attack before the limit only if the job lasts longer",
-    216: "the history of adpsgd depends on the time limit",
+    216: "adpsgd logs a privacy attack before the limit only if the job lasts longer",
     453: "swarm logs a privacy attack before the limit only if the job lasts longer",
     459: "the point at which an adpsgd node rejoins depends on the time limit",
-    483: "the history of teleportation depends on run.max_rounds",
+    483: "match_comm measures the traffic of teleportation over at most run.max_rounds rounds",
 }
 
 
