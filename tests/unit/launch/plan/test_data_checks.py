@@ -456,7 +456,7 @@ name = "t"
 nodes = 8
 data = { name = "quadratic" }
 train = { lr = 0.05, batch = 2, local_steps = 2 }
-run = { time_limit_s = 12.0, test_after = 4 }
+run = { time_limit_s = 48.0, test_after = 4 }
 compute = { time_per_round = 1.0, slow_nodes = 2, slow_factor = 2.0 }
 network = { name = "star", fast_mbps = 0.001, latency_ms = 50.0, stragglers = 2, tcp = true }
 """
@@ -502,9 +502,8 @@ def test_arms_that_will_give_the_same_models_are_noted(
     tables = [f"[[arm]]\nname = '{name}'\n{arm}\n" for name, arm in zip("ab", arms, strict=True)]
     study = build_study(write_and_load_experiment(tmp_path, f"{EQUIVALENCE_BASE}{shared}\n{''.join(tables)}"))
     expected = f'arms "a" and "b" are equivalent and will produce the same models: {note}'
-    assert [each for each in study_notes(study, {}) if "average over" not in each] == (
-        [expected] if note else []
-    )
+    notes = [each for each in study_notes(study, {}) if "fragments.count is 1" not in each]
+    assert [each for each in notes if "average over" not in each] == ([expected] if note else [])
     first, second = (run(arm, tmp_path / arm.slug).models for arm in study.experiment.arms)
     assert np.allclose(first, second, rtol=1e-5, atol=1e-5) == (note is not None)
 
