@@ -530,7 +530,7 @@ COMPLETE, FRAGMENTED = "topology = 'complete'", f"{MOSAIC}\nfragments = {{ count
 )
 def test_note_if_arms_average_over_the_same_neighbors(tmp_path: Path, arms: list[str], noted: bool) -> None:
     tables = [f"[[arm]]\nname = '{name}'\n{arm}\n" for name, arm in zip("ab", arms, strict=True)]
-    text = EQUIVALENCE_BASE.replace("time_limit_s = 12.0", "max_rounds = 6") + "".join(tables)
+    text = EQUIVALENCE_BASE.replace("time_limit_s = 48.0", "max_rounds = 6") + "".join(tables)
     study = build_study(write_and_load_experiment(tmp_path, text))
     expected = 'arms "a" and "b" average over the same neighbors'
     assert [note[: len(expected)] for note in study_notes(study, {})] == [expected] * noted
