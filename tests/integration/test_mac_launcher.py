@@ -49,21 +49,17 @@ patch.setattr(job_loop, "write_atomically", lambda path, content: write(path, b"
 runpy.run_module("decentral", run_name="__main__")
 """
 HELPER = """
-import os, pathlib, time
+import os, time
 import fake_core
 from decentral.mixing import Mixer, average as real_average
 
 def average(*arguments, **options):
     if "HOLD" in os.environ:
         assert fake_core.BUILD == "linux"
-        hold = pathlib.Path(os.environ["HOLD"])
-        while hold.exists() and list(hold.parent.glob("mac/*/*/seed-1/checkpoints/*")):
-            hold.with_name("held").touch()
-            time.sleep(0.05)
-        time.sleep(0.05 * hold.exists())
+        time.sleep(0.2 * os.path.exists(os.environ["HOLD"]))
     return real_average(*arguments, **options)
 """
-"""A module of the user. On the hosts, it stops at the first checkpoint while the file ``$HOLD`` exists."""
+"""A module of the user. On the hosts, it slows the nodes down while the file ``$HOLD`` exists."""
 
 
 def read_models(out: Path) -> list[bytes]:
@@ -109,7 +105,8 @@ def test_a_mac_runs_interrupts_and_resumes_on_hosts(tmp_path: Path, monkeypatch:
 
     hold.touch()
     launcher = start_on_mac("run", experiment, "--out", tmp_path / "mac", "--no-report")
-    wait_for("a checkpoint", lambda: hold.with_name("held").exists() or launcher.poll() is not None, 600)
+    index_files = "mac/*/*/seed-1/checkpoints/*/checkpoint.json"
+    wait_for("a checkpoint", lambda: any(tmp_path.glob(index_files)) or launcher.poll() is not None, 600)
     launcher.send_signal(signal.SIGINT)
     output = finish(launcher, Interrupted.exit_code)
     assert "copying the code to h1, h2" in output
@@ -122,7 +119,8 @@ def test_a_mac_runs_interrupts_and_resumes_on_hosts(tmp_path: Path, monkeypatch:
     assert "resuming from checkpoint" in output
     assert "copying" not in output
     # The only allowed warning is about the checkout from which the tests run.
-    assert all("uncommitted changes" in line for line in output.splitlines() if "WARNING" in line)
+    warnings = [line for line in output.splitlines() if "WARNING" in line]
+    assert all("uncommitted changes" in line for line in warnings), warnings
     reference = [
         "run",
         str(experiment),
