@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from math import ceil
 from typing import TYPE_CHECKING
 
+from decentral import FloatArray
 from decentral.fragments import Fragments, ResampledFragments
 from decentral.messages import Message
 from decentral.node.communicator import Communicator
@@ -107,16 +109,42 @@ class Evaluator:
         therefore see the same model, so only the first takes place. That one is skipped too if the node has
         not averaged since the previous scheduled evaluation, unless the node has never averaged.
         """
+        if self.next_point_ns < before_ns:
+            self._evaluate_version(*self._get_version(), before_ns)
+
+    @contextmanager
+    def hide_averagings(self, until_ns: int = 0) -> Iterator[None]:
+        """Keep the averagings inside the ``with`` block out of the evaluations for earlier times.
+
+        A node can average with a partner while it waits. As during training, such an averaging counts from
+        the end of the block, or from ``until_ns`` if that is later.
+        """
+        x, averagings = self._get_version()
+        if x is self._model.whole:  # Averaging changes this vector in place.
+            x = x.copy()
+        yield
+        before_ns = max(self._now(), until_ns)
+        _, averagings_now = self._get_version()
+        if averagings_now != averagings and self.next_point_ns < before_ns:
+            self._evaluate_version(x, averagings, before_ns)
+
+    def _get_version(self) -> tuple[FloatArray, int]:
+        """Return the model to evaluate, and its number as described for ``evaluated_averagings``."""
+        if self._model.after_training is None:
+            return self._model.for_evaluation, self._model.averagings
+        round_, x = self._model.after_training  # This model changes with rounds, not with averagings.
+        return x, -1 - round_
+
+    def _evaluate_version(self, x: FloatArray, averagings: int, before_ns: int) -> None:
+        """Evaluate ``x`` for the next scheduled time, and skip the other times before ``before_ns``."""
         step_ns = self._schedule.test_every_ns
-        if step_ns is None or self.next_point_ns >= before_ns:
+        if step_ns is None:
             return
-        at_ns, averagings = self.next_point_ns, self._model.averagings
-        if self._model.after_training is not None:  # This model changes with rounds, not with averagings.
-            averagings = -1 - self._model.after_training[0]
+        at_ns = self.next_point_ns
         self.next_point_ns = ceil(before_ns / step_ns) * step_ns
         if averagings != self.evaluated_averagings or not averagings:
             self.evaluated_averagings = averagings
-            self.evaluate(at_ns=at_ns)
+            self._node_log.evaluate(self._node.finished, x, None, final=False, at_ns=at_ns)
 
     def evaluate_next_point(self) -> None:
         """Evaluate the last model of a node that has finished its rounds, for the next scheduled time.

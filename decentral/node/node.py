@@ -18,6 +18,7 @@ and in emulated or wall-clock time.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from fractions import Fraction
 from functools import cached_property, partial
 from itertools import pairwise
@@ -251,6 +252,7 @@ class Node:
             self._model,
             communicator,
             requests=self._requests,
+            evaluator=self._evaluator,
             timer=self._timer,
             learner=learner,
             pace=pace,
@@ -988,11 +990,11 @@ class Node:
         if self._communicator.stopped:
             raise TimeIsUp
         start_ns = self._now()
-        self._accept(
-            self._communicator.wait(
+        with self._evaluator.hide_averagings() if self._requests.rule is not None else nullcontext():
+            arrived = self._communicator.wait(
                 tag=tag, count=count, until_ns=until_ns, lookahead_ns=lookahead_ns, describe=describe
             )
-        )
+        self._accept(arrived)
         self._wait_ns += self._now() - start_ns
 
     def _drain_lost_nodes(self) -> frozenset[int]:
@@ -1036,6 +1038,7 @@ class Node:
                     "nodes the same fragments table, data and seed",
                 )
             elif kind is _REPLY:
+                self._evaluator.evaluate_before(self._now())
                 self._requests.accept_answer(message)
             else:
                 self.inqueue.put(message)

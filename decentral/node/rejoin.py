@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from decentral import FloatArray
+from decentral import INFINITE_NS, FloatArray
 from decentral.messages import Kind, Message
 from decentral.node.communicator import Communicator
+from decentral.node.evaluator import Evaluator
 from decentral.node.live_model import LiveModel
 from decentral.node.request_handler import RequestHandler
 from decentral.node.round_schedule import TimeIsUp
@@ -36,6 +37,7 @@ class Rejoiner:
         model: The node's model.
         communicator: Provides the clock and sends the requests for a model.
         requests: The node's request handler. A node that loses its model also drops its pending request.
+        evaluator: Evaluates the node's model.
         timer: Sends the node's periodic messages. It must not send while the node has no model.
         learner: Holds the optimizer state, which is reset together with the model.
         pace: Says when the node is offline. None if the job has no timeline.
@@ -57,6 +59,7 @@ class Rejoiner:
         communicator: Communicator,
         *,
         requests: RequestHandler,
+        evaluator: Evaluator,
         timer: SendTimer,
         learner: Learner,
         pace: ComputeSchedule | None,
@@ -72,6 +75,7 @@ class Rejoiner:
         self._communicator = communicator
         self._now = communicator.now_ns
         self._requests = requests
+        self._evaluator = evaluator
         self._timer = timer
         self._learner = learner
         self._pace = pace
@@ -110,7 +114,7 @@ class Rejoiner:
             if self._communicator.stopped:
                 raise TimeIsUp
             if until_ns >= self._limit_ns:
-                self._idle_until(min(from_ns, self._limit_ns))
+                self._idle_until_offline(from_ns, until_ns)
                 raise TimeIsUp
             if returns_with != "own":
                 self._idle_until(until_ns)
@@ -120,6 +124,25 @@ class Rejoiner:
             if returns_with == "neighbor":
                 self._fetch_neighbor_model()
             self.handled_until_ns = until_ns
+
+    def _idle_until_offline(self, from_ns: int, until_ns: int) -> None:
+        """Idle until the start of an offline period that lasts until the time limit or longer.
+
+        The node may still exchange models in this time. With a later limit, the curves would include these
+        exchanges only after the node has rejoined. They must therefore not appear before this limit either,
+        unless the node never rejoins.
+        """
+        end_ns = min(from_ns, self._limit_ns)
+        if until_ns >= INFINITE_NS:
+            self._idle_until(end_ns)
+            return
+        averagings = self._model.averagings
+        with self._evaluator.hide_averagings(until_ns=self._limit_ns):
+            self._idle_until(end_ns)
+        has_new_model = self._model.averagings != averagings and self._model.after_training is None
+        if has_new_model and self._requests.rule is None:
+            # Such a node gets its final evaluation when it stops, and the curves continue with that model.
+            self._idle_until(self._limit_ns)
 
     def accept_model(self, message: Message) -> None:
         """Adopt the model that a neighbor has sent, unless another neighbor has answered first."""

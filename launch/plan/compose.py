@@ -42,7 +42,7 @@ from decentral.launch.plan.servers import (
     is_centralized,
 )
 from decentral.launch.plan.size_checks import check_graphs, check_nodes
-from decentral.launch.plan.traffic import estimate_traffic
+from decentral.launch.plan.traffic import estimate_matched_traffic
 from decentral.mixing import Fragmenter, Mixer, make_aggregating_mixer
 from decentral.network.contacts import Contacts, Path, RadioBandwidths, find_contacts
 from decentral.network.formats.timeline_files import load_timeline_file, read_timeline_file
@@ -540,7 +540,7 @@ def _communication_time_ns(job: JobSpec, preset: Any, cache: SharedCache) -> int
     With ``compute.time_per_round = "match_comm"``, the training of a round is set to take this long.
     """
     arm, model = job.arm, job.world.outline
-    traffic = None if arm.compute.recipients else estimate_traffic(job, required=True)
+    traffic = None if arm.compute.recipients else estimate_matched_traffic(job)
     volume = arm.compute.recipients or (None if traffic is None else traffic.models)
     if not volume:
         reason = "does not declare how many models a node sends" if volume is None else "sends nothing"

@@ -15,7 +15,7 @@ from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.plan.compose import SharedCache, compose_job
 from decentral.launch.plan.servers import has_server, is_centralized
-from decentral.launch.plan.traffic import estimate_traffic
+from decentral.launch.plan.traffic import estimate_matched_traffic
 
 _ADVICE = "set compute.recipients for all arms, or use a number of seconds"
 
@@ -113,7 +113,7 @@ def _copy_compute_time(source: Arm, arm: Arm, seeds: Sequence[int], cache: Share
         times_ns = compute_times_ns(source)
         if len(set(times_ns)) == 1:
             return with_compute(time_per_round=times_ns[0] / NS_PER_S) if times_ns[0] else arm
-        traffic = estimate_traffic(compose_job(source, seeds[0], cache), required=True)
+        traffic = estimate_matched_traffic(compose_job(source, seeds[0], cache))
         volume = source.compute.recipients or (1 if traffic is None else max(1, round(traffic.models)))
         if compute_times_ns(matched := with_compute(recipients=volume)) == times_ns:
             return matched

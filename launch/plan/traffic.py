@@ -25,6 +25,16 @@ def estimate_traffic(job: JobSpec, *, required: bool = False) -> RoundTraffic | 
     return None if large and not required else _measure_traffic(job)
 
 
+def estimate_matched_traffic(job: JobSpec) -> RoundTraffic | None:
+    """Return the traffic per round from which ``match_comm`` derives the compute time, or None if unknown.
+
+    A measurement ignores ``run.max_rounds``, so that the compute time does not depend on the job's length.
+    """
+    if not must_measure_traffic(job):
+        return calculate_traffic(job)
+    return _measure_traffic(job.with_run_settings(max_rounds=EMULATED_ROUNDS))
+
+
 def _measure_traffic(job: JobSpec) -> RoundTraffic | None:
     """Measure a node's traffic per round by emulating the first rounds on an ideal network.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 import shutil
 from collections import defaultdict
+from collections.abc import Container
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -29,11 +30,11 @@ pytestmark = pytest.mark.slow
 Events = list[dict[str, Any]]
 
 
-def list_seeds(quick: int, total: int) -> list[Any]:
-    """Return ``total`` seeds, of which CI runs the first ``quick``."""
+def list_seeds(quick: int, total: int, also: Container[int] = ()) -> list[Any]:
+    """Return ``total`` seeds, of which CI runs the first ``quick`` and those in ``also``."""
     return [
-        *range(quick),
-        *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(quick, total)),
+        seed if seed < quick or seed in also else pytest.param(seed, marks=pytest.mark.exhaustive)
+        for seed in range(total)
     ]
 
 
@@ -107,26 +108,29 @@ def read_history(events: Events, before_s: float) -> dict[tuple[str, str], list[
     return dict(history)
 
 
-KNOWN_LIMIT_FAULTS = {
-    210: "swarm logs a privacy attack before the limit only if the job lasts longer",
-    216: "adpsgd logs a privacy attack before the limit only if the job lasts longer",
-    453: "swarm logs a privacy attack before the limit only if the job lasts longer",
-    459: "the point at which an adpsgd node rejoins depends on the time limit",
-    483: "match_comm measures the traffic of teleportation over at most run.max_rounds rounds",
-}
+def assert_same_history(shorter: Events, longer: Events, before_s: float) -> None:
+    """Assert that two jobs agree before ``before_s``.
+
+    A privacy attack is logged with the time of the attacked model. If that model arrives after the limit,
+    only the longer job has the attack.
+    """
+    actual = read_history(shorter, before_s)
+    expected = read_history(longer, before_s)
+    attacks = actual.pop(("metrics.jsonl", "leakage"), [])
+    all_attacks = expected.pop(("metrics.jsonl", "leakage"), [])
+    assert actual == expected
+    assert [attack for attack in attacks if attack not in all_attacks] == []
 
 
-@pytest.mark.parametrize("seed", list_seeds(27, 540))
-def test_a_later_limit_keeps_the_history(seed: int, tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    if seed in KNOWN_LIMIT_FAULTS:
-        request.applymarker(pytest.mark.xfail(reason=KNOWN_LIMIT_FAULTS[seed], strict=True))
+@pytest.mark.parametrize("seed", list_seeds(27, 540, also=(210, 216, 453, 459, 483)))
+def test_a_later_limit_keeps_the_history(seed: int, tmp_path: Path) -> None:
     keys = generate(seed) | {"run.merge_at_end": False}
     if "run.time_limit_s" in keys:
         longer = run_keys(keys | {"run.time_limit_s": 12.0}, tmp_path / "later")
         for limit_s in (keys["run.time_limit_s"], random.Random(seed).choice([1.01, 1.25, 2.1, 4.1])):
             if build(limited := keys | {"run.time_limit_s": limit_s}):
                 shorter = run_keys(limited, tmp_path / str(limit_s))
-                assert read_history(shorter, limit_s) == read_history(longer, limit_s), limited
+                assert_same_history(shorter, longer, limit_s)
     if rounds := keys.get("run.max_rounds"):
         shorter = run_keys(keys, tmp_path / "fewer")
         longer = run_keys(keys | {"run.max_rounds": rounds + 3}, tmp_path / "more")
@@ -136,7 +140,24 @@ def test_a_later_limit_keeps_the_history(seed: int, tmp_path: Path, request: pyt
         end_s = min(
             ends_s, default=float("inf")
         )  # The first node that stops changes what the others receive.
-        assert read_history(shorter, end_s) == read_history(longer, end_s), keys
+        assert_same_history(shorter, longer, end_s)
+
+
+@pytest.mark.parametrize("algorithm", ["adpsgd", "swarm"])
+@pytest.mark.parametrize("returns_with", ["own", "fresh", "neighbor"])
+def test_an_exchange_just_before_churn_does_not_depend_on_the_limit(
+    algorithm: str, returns_with: str, tmp_path: Path
+) -> None:
+    """Two nodes average at about 1 s, go offline at 1.7 s, and return between the two time limits."""
+    keys: Keys = {"algorithm.name": algorithm, "algorithm.request_timeout_s": 1.5, "nodes": 4}
+    keys |= {"data.name": "quadratic", "data.d": 64, "data.rows": 128, "network.name": "star"}
+    keys |= {"train.lr": 0.02, "train.batch": 7, "train.local_steps": 3, "run.test_after": 1}
+    keys |= {"privacy.measures": ["linkability"], "privacy.every": 1}
+    keys |= {"timeline.away": True, "timeline.nodes": [1, 2], "timeline.returns_with": returns_with}
+    keys |= {"timeline.from_s": 1.7, "timeline.until_s": 4.0}
+    shorter = run_keys(keys | {"run.time_limit_s": 3.1}, tmp_path / "shorter")
+    longer = run_keys(keys | {"run.time_limit_s": 6.0}, tmp_path / "longer")
+    assert_same_history(shorter, longer, 3.1)
 
 
 MAY_CHANGE_NOTHING = {

@@ -244,6 +244,16 @@ def test_match_comm_uses_the_volume_of_an_algorithm_without_a_topology(experimen
     assert job.world.build_algorithm(local_steps=3).local_steps == 3
 
 
+def test_measured_traffic_ignores_max_rounds(experiment):
+    """Teleportation hands on no models in its first round, so its mean traffic grows with the rounds."""
+
+    def nominal_ns(rounds: int) -> int:
+        keys = "algorithm={name='teleportation', active=2}", "fragments.count=1", f"run.max_rounds={rounds}"
+        return compose_job(experiment(*MATCHED, *keys).arms[0], 1).world.compute.nominal_ns
+
+    assert nominal_ns(2) == nominal_ns(20)
+
+
 def test_calibrated_matching_runs_the_network_without_its_stragglers(arm, monkeypatch):
     calibrated = (*MATCHED, "compute.match_comm=calibrated", "network.latency_ms=0.5")
     nominal_ns = compose_job(arm(*calibrated), 1).world.compute.nominal_ns
