@@ -302,6 +302,7 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "code_of": ":hash_code", "identified": ":assign_identities", "still": ":recheck_identity",
     },
     "launch.run_folder.checkpoints": {
+        "CheckpointSchedule": "launch.run_folder.checkpoint_schedule",
         "KEPT": ":NUM_KEPT", "LIST": ":INDEX_FILE", "commit": ":commit_checkpoint",
         "file_of": ":checkpoint_file", "folder_of": ":checkpoint_folder", "keep_last": ":prune_checkpoints",
         "load": ":load_checkpoint", "newest": ":find_latest_checkpoint",

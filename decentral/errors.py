@@ -64,6 +64,10 @@ class RunFailed(DecentralError):
     exit_code = 4
 
 
+class ProcessKilled(RunFailed):
+    """One of a job's processes was killed from outside, so the job may succeed if it is restarted."""
+
+
 class Deadlock(RunFailed):
     """Every node is waiting for another node. The message lists what each node is waiting for.
 

@@ -71,8 +71,10 @@ def snapshot(value: Any) -> Any:
         return value.copy()
     if isinstance(value, dict):
         return {key: snapshot(item) for key, item in value.items()}
-    if type(value) in (list, tuple, deque):
+    if type(value) in (list, tuple):
         return type(value)(map(snapshot, value))
+    if type(value) is deque:
+        return deque(map(snapshot, value), value.maxlen)
     return value.copy() if isinstance(value, set) else value
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import shutil
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -18,21 +20,30 @@ from decentral.files.atomic_write import make_write_error, sync_path
 from decentral.files.integrity import check_job, sync_job
 from decentral.launch.executors.executor import Executor
 from decentral.launch.experiment.run import JobSpec
-from decentral.launch.hosts.requirements import check_writable
+from decentral.launch.hosts.requirements import check_writable, estimate_checkpoint_space, estimate_disk_bytes
 from decentral.launch.plan.durations import estimate_rounds
 from decentral.launch.plan.sample_notes import describe_unseeded_data
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.job_length import JobLength
+from decentral.launch.restarts import RestartHistory
 from decentral.launch.reuse import recheck_identity
-from decentral.launch.run_folder.checkpoints import Checkpoint, find_latest_checkpoint
+from decentral.launch.run_folder.checkpoints import (
+    NUM_KEPT,
+    Checkpoint,
+    find_latest_checkpoint,
+    keep_last_checkpoint,
+)
 from decentral.launch.run_folder.folder import LOCK_FILE, FolderLock, JobFolder
 from decentral.launch.run_folder.manifest import Job, Manifest, Outcome
 from decentral.launch.user_code.late_files import find_changed_file, read_late_files
+from decentral.launch.worker.checkpoint_guard import is_disk_short
 from decentral.system import retry_while_in_use
 
 _WRITE_PAUSE_FACTOR = 20
 """The minimum pause between manifest writes, as a multiple of the CPU time that the last write took."""
+_DISK_CHECK_INTERVAL_S = 5.0
+_INTERRUPTED = "interrupted by the user"
 
 
 class JobScheduler:
@@ -54,7 +65,10 @@ class JobScheduler:
         specs = {job.arm.name: job.spec for job in jobs}
         self._lengths = {name: _describe_length(spec) for name, spec in specs.items()}
         self._start_times_s: dict[int, float] = {}
-        self._retried: set[int] = set()
+        self._restarts = defaultdict[int, RestartHistory](RestartHistory)
+        self._space_bytes: dict[str, int] = {}
+        """For each arm, the free disk space that one job needs for its results and checkpoints."""
+        self._next_disk_check_s = 0.0
         self._ended: list[tuple[Job, Outcome]] = []
         self._unwritten: list[tuple[Job, Outcome, float]] = []
         """Ended jobs that are not in the manifest yet, each with its outcome and wall-clock duration."""
@@ -79,8 +93,9 @@ class JobScheduler:
                 while self._waiting and len(running) < self._max_concurrent and not interruption.count:
                     if not self._executor.is_nonblocking:
                         self._update_manifest(force=True)
+                    self._free_disk_space()
                     self._start_job(self._waiting.popleft(), interruption)
-                ended = self._executor.wait_for_job(display, interruption, self._update_manifest)
+                ended = self._executor.wait_for_job(display, interruption, self._use_waiting_time)
                 self._finish_job(*ended, may_retry=not interruption.count)
             self._update_manifest(force=True)
         finally:
@@ -92,10 +107,38 @@ class JobScheduler:
         if interrupted := [ended for _, ended in self._ended if ended.state == "interrupted"]:
             outcome = interrupted[0]
         elif interruption.count:
-            outcome = Outcome("interrupted", "interrupted by the user", Interrupted.exit_code)
+            outcome = Outcome("interrupted", _INTERRUPTED, Interrupted.exit_code)
         return replace(
             outcome, distrust=tuple(f"{job.spec.name}: {reason}" for job, reason in self._untrusted_jobs)
         )
+
+    def _use_waiting_time(self) -> None:
+        self._update_manifest()
+        self._free_disk_space()
+
+    def _free_disk_space(self) -> None:
+        """Delete the checkpoints of the run's finished jobs if the other jobs may need the space."""
+        if time.monotonic() < self._next_disk_check_s:
+            return
+        self._next_disk_check_s = time.monotonic() + _DISK_CHECK_INTERVAL_S
+        finished = [
+            folder for folder in self._manifest.list_finished_folders() if folder.checkpoints.is_dir()
+        ]
+        if finished and is_disk_short(finished[0], self._estimate_needed_bytes()):
+            for folder in finished:
+                shutil.rmtree(folder.checkpoints, ignore_errors=True)
+            self._display.note_once("NOTE: the disk is getting full, so finished jobs keep no checkpoint")
+
+    def _estimate_needed_bytes(self) -> int:
+        """Estimate the space for the results of all unfinished jobs, and for the next checkpoints."""
+        ended = {job.number for job, _ in self._ended}
+        unfinished = [job.spec for job in self._jobs if job.number not in ended]
+        for spec in unfinished:
+            if spec.arm.name not in self._space_bytes:
+                self._space_bytes[spec.arm.name] = estimate_disk_bytes(spec, spec.arm.nodes)
+        results_bytes = sum(self._space_bytes[spec.arm.name] for spec in unfinished)
+        checkpoint_bytes = max((estimate_checkpoint_space(spec.world) for spec in unfinished), default=0)
+        return results_bytes + NUM_KEPT * checkpoint_bytes * max(1, len(self._start_times_s))
 
     @property
     def _max_concurrent(self) -> int:
@@ -120,10 +163,11 @@ class JobScheduler:
         metric, excluded_nodes = job.spec.world.outline.metric.name, job.spec.world.adversaries
         details = job.arm.name, job.seed, job.arm.nodes, self._lengths[job.arm.name].rounds, metric
         self._display.job_started(*details, excluded_nodes=excluded_nodes)
-        if job.number in self._retried:
+        if job.number in self._restarts:
+            job = self._restarts[job.number].adapt(replace(job, resumed=None))
             try:
-                job = prepare_resume(replace(job, resumed=None), job.identity, self._display)
-            except PreflightError as error:  # processes on the lost host may still lock the job folder
+                job = prepare_resume(job, job.identity, self._display, is_restart=True)
+            except PreflightError as error:
                 self._finish_job(job, Outcome("failed", str(error), RunFailed.exit_code), may_retry=False)
                 return
         if job.resumed is not None:
@@ -135,18 +179,25 @@ class JobScheduler:
     def _finish_job(self, job: Job, outcome: Outcome, *, may_retry: bool) -> None:
         """Record how ``job`` has ended.
 
-        If the job's host was lost and ``may_retry`` is true, the job is instead queued to run again, at most
-        once.
+        If the cause of a failure lies outside the job and ``may_retry`` is true, the job may instead be
+        queued to run again.
         """
         display, wall_s = self._display, time.monotonic() - self._start_times_s.pop(job.number)
-        if outcome.host_lost and may_retry and job.number not in self._retried:
-            # Retry only once: a job that crashes its host must not crash them all.
-            self._retried.add(job.number)
-            display.job_moved(job.arm.name, job.seed, outcome.cause or "")
-            self._waiting.append(job)
-            return
+        if outcome.state == "failed" and may_retry:
+            history = self._restarts[job.number]
+            if history.record_failure(job, outcome) and not self._executor.lacks_hosts:
+                self._queue_restart(job, history.causes[-1], history.rounds)
+                return
+            outcome = history.explain(outcome)
+        elif outcome.restartable and job.arm.run.on_node_failure == "restart":
+            # The signal that stops the run has also reached the job's processes.
+            outcome = replace(
+                outcome, state="interrupted", cause=_INTERRUPTED, exit_code=Interrupted.exit_code
+            )
         if outcome.state == "done":
             outcome = _verify_and_sync(job, outcome)
+        if outcome.state == "done":
+            keep_last_checkpoint(job.folder)
         message = outcome.cause or ""
         if outcome.state == "done" and _was_stopped_at_target(job):
             message = message or "stopped at the target"
@@ -156,10 +207,20 @@ class JobScheduler:
         if outcome.distrust:
             display.note(f"NOT TRUSTWORTHY: {job.spec.name}: {'; '.join(outcome.distrust)}")
         self._unwritten.append((job, outcome, wall_s))
-        if (outcome.state == "interrupted" and self._executor.was_launcher_absent) or (
-            outcome.state == "failed" and not _can_run_other_jobs(outcome, job)
+        if outcome.state == "interrupted" and self._executor.was_launcher_absent:
+            self._waiting.clear()
+        if outcome.state == "failed" and (
+            self._executor.lacks_hosts or not _can_run_other_jobs(outcome, job)
         ):
             self._waiting.clear()
+
+    def _queue_restart(self, job: Job, cause: str, rounds: int) -> None:
+        """Let ``job`` run again before the jobs that have not started, and record why."""
+        self._display.job_moved(job.arm.name, job.seed, f"{cause}; the job will be restarted")
+        self._manifest.record_restart(job, cause, rounds)
+        with suppress(PreflightError):  # The job will report a full disk.
+            self._manifest.write()
+        self._waiting.appendleft(job)
 
     def _warn_about_mixed_hardware(self, job: Job, outcome: Outcome) -> None:
         """Warn if the task of ``job`` has been trained on several kinds of devices."""
@@ -286,6 +347,8 @@ def prepare_resume(
     original_identity: str | None,
     display: Progress,
     mismatch: Callable[[JobSpec, Checkpoint], str | None] = lambda run, checkpoint: None,
+    *,
+    is_restart: bool = False,
 ) -> Job:
     """Prepare the folder of an unfinished job for a resume, and return the updated job.
 
@@ -299,12 +362,17 @@ def prepare_resume(
             results.
         display: shows messages to the user.
         mismatch: returns the reason why a checkpoint does not fit the job, or None if it fits.
+        is_restart: whether this launcher has just given up the job's earlier processes. Some may still exist
+            on a lost host, so the files that they have open are replaced.
 
     Raises:
         PreflightError: other processes still write to the job folder, or the folder cannot be changed.
     """
     if not job.folder.path.is_dir():
         return job
+    if is_restart:
+        with suppress(OSError):
+            (job.folder.path / LOCK_FILE).unlink()
     FolderLock(job.folder.path, exclusive=True).release()
     name = job.spec.name
     latest, problems = find_latest_checkpoint(job.folder)
@@ -315,7 +383,7 @@ def prepare_resume(
     elif latest is not None:
         if (changed := find_changed_file(read_late_files(job.folder.path))) is not None:
             display.note(f"WARNING: {changed} has changed since {name} read it")
-        latest.roll_back()
+        latest.roll_back(replace_logs=is_restart)
         display.note(
             f"{name}: resuming from checkpoint {latest.number}, round {latest.rounds}, at {latest.time_s:g} s"
         )

@@ -26,6 +26,7 @@ from decentral.errors import RunFailed
 from decentral.files.event_log import Value
 from decentral.training.gradients import Ranges, StepSettings
 from decentral.training.interfaces import Scores
+from decentral.transport.channels import HEARTBEAT_TIMEOUT_S
 from decentral.transport.encryption import Endpoint
 
 ArraySpec: TypeAlias = tuple[str, str, tuple[int, ...]]
@@ -37,10 +38,13 @@ TrainingSetup: TypeAlias = Mapping[str, str | int | list[str] | None]
 class ErrorReport(NamedTuple):
     """A message that reports an error to another process, with the exit code that ``decentral`` should end
     with.
+
+    ``killed`` says that the error is a process that was killed from outside, so that a restart may succeed.
     """
 
     message: str
     exit_code: int = RunFailed.exit_code
+    killed: bool = False
 
 
 # Messages between an agent and its workers
@@ -59,10 +63,24 @@ class CheckpointMessage(NamedTuple):
 
     The launcher sends the request to the timekeeper, the process that advances the emulated time, because
     that process can pause all nodes while they are saved. ``rounds`` is the number of rounds that all nodes
-    had finished when the checkpoint was requested.
+    had finished when the checkpoint was requested. ``cost_s`` is how long the nodes were paused.
     """
 
     rounds: int
+    cost_s: float = 0.0
+
+
+class CheckpointSkipped(NamedTuple):
+    """Reports why the automatic checkpoint ``number`` could not be saved. The job continues."""
+
+    number: int
+    reason: str
+
+
+class Note(NamedTuple):
+    """A message from a job to the user, who sees each text only once."""
+
+    text: str
 
 
 class NodesLost(NamedTuple):
@@ -128,15 +146,27 @@ class Failed(NamedTuple):
         message: the formatted exception.
         timed_out: whether the worker timed out while waiting, so that another process may be the cause.
         deadlock: whether the worker is in a deadlock, so that the other workers cannot continue either.
+        killed: whether a process on which the worker depends was killed from outside.
     """
 
     worker: int
     message: str
     timed_out: bool = False
     deadlock: bool = False
+    killed: bool = False
 
 
-FromWorker: TypeAlias = Ready | Evaluated | CheckpointMessage | NodeLostAt | Done | InlineNodeLost | Failed
+FromWorker: TypeAlias = (
+    Ready
+    | Evaluated
+    | CheckpointMessage
+    | CheckpointSkipped
+    | Note
+    | NodeLostAt
+    | Done
+    | InlineNodeLost
+    | Failed
+)
 TO_WORKER, FROM_WORKER = Codec[ToWorker](ToWorker), Codec[FromWorker](FromWorker)
 
 
@@ -156,6 +186,7 @@ class InitHost(NamedTuple):
         towards: the addresses of the other hosts, which are used to detect this host's IP address.
         inline: whether each job runs in a single process, so that no separate training processes are needed.
         visible_gpus: the value for ``CUDA_VISIBLE_DEVICES``, or None to keep the host's own value.
+        timeout_s: after how many seconds of silence a remote host gives the launcher up.
     """
 
     name: str
@@ -167,6 +198,7 @@ class InitHost(NamedTuple):
     towards: Sequence[str]
     inline: bool = False
     visible_gpus: str | None = None
+    timeout_s: float = HEARTBEAT_TIMEOUT_S
 
 
 class LoadData(NamedTuple):
@@ -255,6 +287,7 @@ class DataLoaded(NamedTuple):
         torch_model: whether the model is a torch module.
         step_settings: the learning rate and the batch size of each node.
         statistics: the parts of a node's parameter vector that are not trained, such as running statistics.
+        resumable: whether a checkpoint can save the state of the task's learners.
     """
 
     loaded: JobLoaded
@@ -265,6 +298,7 @@ class DataLoaded(NamedTuple):
     torch_model: bool
     step_settings: Sequence[StepSettings] = ()
     statistics: Ranges = ()
+    resumable: bool = True
 
 
 class ExportedLearners(NamedTuple):

@@ -39,8 +39,8 @@ from decentral.system import SYSTEM_NAME
 _IGNORED_SETTINGS: dict[str, Any] = {
     "name": True,
     "checkpoint": True,
-    # These settings matter only if a node is lost, and such jobs are never reused.
-    "run": {"liveness_timeout_s", "on_node_failure", "failure_deadline_s"},
+    # These settings affect the results only if a node is lost for good, and such jobs are never reused.
+    "run": {"liveness_timeout_s", "on_node_failure", "outage_timeout_s", "failure_deadline_s"},
     "train": {"together"},
 }
 """Settings that do not affect a job's results and are therefore left out of its identity."""

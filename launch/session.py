@@ -61,9 +61,10 @@ from decentral.launch.progress.display import LiveFile, Progress, View, format_d
 from decentral.launch.progress.stop_requests import StopRequests
 from decentral.launch.progress.watch import RunStatus, read_status
 from decentral.launch.reuse import assign_identities, reuse_finished, warn_about_part
+from decentral.launch.run_folder.checkpoints import list_checkpoint_numbers
 from decentral.launch.run_folder.code_copies import CODE_FOLDER, UserCode, read_user_code
 from decentral.launch.run_folder.experiment_file import read_original_text, write_experiment_file
-from decentral.launch.run_folder.folder import TUNING, FolderLock, RunFolder, create_run_folder
+from decentral.launch.run_folder.folder import TUNING, FolderLock, JobFolder, RunFolder, create_run_folder
 from decentral.launch.run_folder.input_files import (
     copy_input_files,
     read_input_files,
@@ -108,6 +109,19 @@ class Repetition:
 
 
 @dataclass(frozen=True)
+class Extension:
+    """Describes which earlier run a run continues with later limits.
+
+    Attributes:
+        original: the folder of the earlier run.
+        continue_job: gives a job of the new run its checkpoint from the earlier run, and returns the job.
+    """
+
+    original: Path
+    continue_job: Callable[[Job], Job]
+
+
+@dataclass(frozen=True)
 class RunOptions:
     """The options of a run that come from the command line rather than from the experiment file.
 
@@ -130,6 +144,7 @@ class RunOptions:
         overrides: the command-line arguments that have changed the experiment, such as ``--set`` and its
             value, or None if they are unknown. They have been applied already, and are only recorded.
         repeats: the earlier run that this run repeats, or None.
+        extends: the earlier run that this run continues with later limits, or None.
         detach: whether the launcher runs in the background, where no debugger can be used.
         on_start: called with the run folder when all checks have passed, just before the jobs start. It is
             called again after a tuning. If it returns False, the run is interrupted.
@@ -150,6 +165,7 @@ class RunOptions:
     repeats: Repetition | None = None
     detach: bool = False
     on_start: Callable[[Path], bool] = lambda run: True
+    extends: Extension | None = None
 
 
 @dataclass(frozen=True)
@@ -266,22 +282,34 @@ def _create_remote_executor(
     hosts: Hosts, specs: Sequence[JobSpec], options: RunOptions, display: Progress
 ) -> ClusterExecutor:
     """Create an executor that deploys the code to ``hosts`` and runs the jobs there."""
-    from decentral.launch.executors.cluster import ClusterExecutor
+    from decentral.launch.executors.recovering_cluster import find_outage_timeout_s
     from decentral.launch.hosts.deploy import RemoteStarter
     from decentral.launch.hosts.software import Software
 
     user_modules = find_user_modules(spec.arm for spec in specs)
+    timeout_s = find_outage_timeout_s(specs)
     starter = RemoteStarter(
-        hosts.kind, Software(user_modules, data_source=data_folder() if options.send_data else None)
+        hosts.kind if timeout_s is None else hosts.kind.allow_silence(timeout_s),
+        Software(user_modules, data_source=data_folder() if options.send_data else None),
     )
-    return ClusterExecutor(
-        hosts,
-        starter,
-        display.note,
-        user_modules,
+    return _create_cluster(
+        specs,
+        hosts=hosts,
+        starter=starter,
+        notify=display.note,
+        user_modules=user_modules,
         inline=options.executor == "inline",
-        use_gpus=_may_use_gpus(specs),
     )
+
+
+def _create_cluster(specs: Sequence[JobSpec], **options: Any) -> ClusterExecutor:
+    """Create the executor that runs ``specs`` through agents. ``options`` are its arguments."""
+    from decentral.launch.executors.cluster import ClusterExecutor
+    from decentral.launch.executors.recovering_cluster import RecoveringExecutor, find_outage_timeout_s
+
+    if (timeout_s := find_outage_timeout_s(specs)) is None:
+        return ClusterExecutor(use_gpus=_may_use_gpus(specs), **options)
+    return RecoveringExecutor(timeout_s=timeout_s, use_gpus=_may_use_gpus(specs), **options)
 
 
 def _may_use_gpus(specs: Sequence[JobSpec]) -> bool:
@@ -366,6 +394,10 @@ def _start_run(
             elif reuse:
                 for cause in causes:
                     display.note(f"NOTE: {cause}")
+            origin = {}
+            if options.extends is not None:
+                jobs = [options.extends.continue_job(job) for job in jobs]
+                origin["extends"] = str(options.extends.original)
             settings = _store_settings(folder, experiment, untuned, copy_entries, options.overrides)
             manifest = Manifest.for_new_run(
                 experiment,
@@ -382,6 +414,7 @@ def _start_run(
                 settings=settings,
                 data=_checksum_data(study.first_jobs),
                 **_store_code(folder, code, options.repeats, display),
+                **origin,
             )
             if reuse:
                 jobs = reuse_finished(jobs, manifest, experiment.name, options.out, display.note)
@@ -492,16 +525,12 @@ def _open_session(
                     options, display, executor, {"localhost": collect_local_facts(options.out)}, interruption
                 )
             return
-        from decentral.launch.executors.cluster import ClusterExecutor
         from decentral.launch.executors.forked_agent import ForkingStarter, can_fork
 
         user_modules = find_user_modules(spec.arm for spec in specs)
         if options.hosts is None:
-            cluster = ClusterExecutor(
-                starter=ForkingStarter(user_modules.folders) if can_fork() else None,
-                user_modules=user_modules,
-                use_gpus=_may_use_gpus(specs),
-            )
+            starter = ForkingStarter(user_modules.folders) if can_fork() else None
+            cluster = _create_cluster(specs, starter=starter, user_modules=user_modules)
         elif (
             cluster is None or cluster.user_modules != user_modules
         ):  # checking the user's modules may have imported more of them
@@ -575,7 +604,7 @@ def _run_and_report(jobs: Sequence[Job], manifest: Manifest, session: Session) -
         interruption.request()
     session.display.add_view(LiveFile(folder))
     session.display.add_view(StopRequests(run, interruption))
-    if not any(job.arm.checkpoint.enabled or job.arm.run.clock == "wall" for job in jobs):
+    if not any(job.spec.world.has_checkpoints or job.arm.run.clock == "wall" for job in jobs):
         session.display.add_view(CheckpointHint())
     if any(job.arm.evaluate.samples is None for job in jobs):
         session.display.add_view(SlowEvaluationHint())
@@ -776,7 +805,7 @@ def _repair_tuning(status: RunStatus, options: RunOptions, display: Progress) ->
 
     The tuning is already over, but the main run's report still needs its results.
     """
-    _raise_if_running(status)
+    raise_if_running(status)
     tuning = read_status(status.folder / TUNING)
     if tuning.manifest["state"] != "done" or _find_damaged(load_experiment(RunFolder(tuning.folder)), tuning):
         # Treat the tuning run as ended: its launcher may be a notebook process that is still alive.
@@ -803,7 +832,7 @@ EXIT_WAIT_S = 2.0
 
 def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> Path:
     """Run the unfinished and damaged jobs in one run folder, and return the folder."""
-    _raise_if_running(status)
+    raise_if_running(status)
     folder = RunFolder(status.folder.resolve())
     with FolderLock(folder.path, exclusive=True, timeout_s=EXIT_WAIT_S):
         experiment = load_experiment(folder)
@@ -824,7 +853,9 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
         study = build_study(_restore_inputs(experiment, status.manifest, folder))
         study = replace(study, jobs=[spec for spec in study.jobs if (spec.arm.name, spec.seed) in states])
         has_checkpoints = any(
-            spec.arm.checkpoint.enabled for spec in study.jobs if (spec.arm.name, spec.seed) in unfinished
+            list_checkpoint_numbers(JobFolder(folder.path / entry["folder"]))
+            for entry in status.manifest["jobs"]
+            if (entry["arm"], entry["seed"]) in unfinished
         )
         executor, executor_note = adapt_executor(
             status.manifest["executor"], options.hosts, resumes_checkpoints=has_checkpoints
@@ -836,7 +867,7 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
             display.note(executor_note)
         warnings = find_changed_modules(
             status.manifest, find_user_modules(experiment.arms)
-        ) + _describe_code_changes(status.manifest)
+        ) + describe_code_changes(status.manifest)
         for warning in warnings:
             display.note(f"WARNING: {warning}")
         options = replace(options, out=folder.path, executor=executor)
@@ -869,7 +900,7 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
             return _run_and_report(jobs, manifest, session)
 
 
-def _raise_if_running(status: RunStatus) -> None:
+def raise_if_running(status: RunStatus) -> None:
     """Raise ``ConfigError`` if the run's launcher is still running."""
     if not status.is_alive:
         return
@@ -962,7 +993,7 @@ def read_job_states(experiment: Experiment, status: RunStatus) -> dict[tuple[str
     return states
 
 
-def _describe_code_changes(manifest: Mapping[str, Any]) -> list[str]:
+def describe_code_changes(manifest: Mapping[str, Any]) -> list[str]:
     """Return warnings about code and package versions that have changed since the run started."""
     current = get_code_versions()
     warnings = []

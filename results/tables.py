@@ -13,6 +13,7 @@ import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import PurePath
 from typing import Any
 
 import numpy as np
@@ -865,6 +866,14 @@ def list_provenance(run: Run) -> list[tuple[str, str]]:
     if reused := Counter(job["taken_from"].partition("/")[0] for job in jobs if job.get("taken_from")):
         text = ", ".join(f"{count} from {name}" for name, count in reused.items())
         rows.append(("reused", f"{reused.total()} of {len(jobs)} jobs: {text}"))
+    if original := manifest.get("extends"):
+        rows.append(("continues", PurePath(original).name))
+    for job in jobs:
+        for restart in job.get("restarts", ()):
+            cause = restart["cause"].partition("\n")[0]
+            rows.append(
+                ("restart", f"{job['arm']} seed {job['seed']}, from round {restart['rounds']}: {cause}")
+            )
     # List each distinct description once. A placement is worth listing only if it has several hosts.
     placements = [job.get("placement") or {} for job in jobs]
     placed = [_format_by_host(placement, "nodes ") for placement in placements if len(placement) > 1]

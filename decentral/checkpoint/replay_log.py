@@ -3,6 +3,9 @@
 The call stack of an algorithm cannot be saved. A checkpoint therefore stores the node's state at the start of
 its current round, and everything that the node has sent and received since. A resumed node executes that
 round again, with the recorded input, until it has caught up with the checkpoint.
+
+Recording costs a copy of the node's state per round. For automatic checkpoints, a node therefore records its
+rounds only from the request for a checkpoint until that checkpoint is complete.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from select import select
 from typing import Any, Protocol
 
-from decentral.errors import RunFailed
+from decentral.errors import CheckpointError, RunFailed
 from decentral.messages import Message
 from decentral.node.communicator import Incoming, Outgoing, TimekeeperClient
 from decentral.node.timekeeper_protocol import (
@@ -32,15 +35,26 @@ class Checkpointable(Protocol):
         """Restore the object from a result of ``state``."""
 
 
-def _without_sizes(control_message: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return a copy of a node's control message, with the size of every payload that it lists set to 0.
+class Guard(Protocol):
+    """Decides whether an automatic checkpoint can capture a node."""
 
-    A node that resumes from a checkpoint compares its control messages with the recorded ones. This
-    comparison must ignore payload sizes, because earlier releases computed them differently (4 bytes per
-    value for every dtype).
+    def start(self) -> None:
+        """Note that the node's algorithm is asking for its first round."""
+
+    def find_obstacle(self) -> str | None:
+        """Return why the node's state cannot be saved now, or None if it can."""
+
+
+def _normalize(control_message: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return a copy of a node's control message without the values that may differ after a resume.
+
+    These are the payload sizes, which earlier releases computed differently, and the job's time limit, which
+    the user may have raised.
     """
     if not isinstance(control_message, AdvanceRequest):
         return control_message
+    if control_message.waits_for_round:
+        control_message = control_message._replace(wake_ns=0)
     puts = [
         put._replace(items=[item._replace(nbytes=0) for item in put.items]) for put in control_message.puts
     ]
@@ -60,11 +74,21 @@ class ReplayLog:
     Args:
         node: The ID of the node.
         client: The connection to the other nodes and to the timekeeper, which keeps the job's clock.
+
+    Attributes:
+        guard: Set this for automatic checkpoints. The log then records only the rounds that ``record`` asks
+            for, and a node that cannot be saved continues to run. With None, the log records every round.
     """
 
     def __init__(self, node: int, client: TimekeeperClient) -> None:
+        self.guard: Guard | None = None
         self._node = node
         self._client = client
+        self._is_recording = True
+        self._is_requested = False
+        self._on_ready: Callable[[], None] | None = None
+        self._obstacle: str | None = None
+        self._communicated_early = False
         self._objects: dict[str, Checkpointable] = {}
         self._saved: Mapping[str, Any] | None = None
         self._state: dict[str, Any] | None = None
@@ -98,6 +122,11 @@ class ReplayLog:
         """
         self._objects = objects
 
+    def enter_loop(self) -> None:
+        """Note that the algorithm is asking for its first round. Call this before ``resume``."""
+        if self.guard is not None:
+            self.guard.start()
+
     @property
     def resuming(self) -> bool:
         """Whether a state has been loaded from a checkpoint, and ``resume`` has yet to apply it."""
@@ -120,29 +149,40 @@ class ReplayLog:
             self._objects[name].restore(state)
         return self._rounds_finished
 
-    def start_round(self) -> None:
+    def start_round(self, *, is_long: bool = False) -> None:
         """Save the node's state at the start of a round, and clear the record of the previous round.
 
         Only between rounds can the state be saved completely. During a round, part of it is in the
         algorithm's local variables.
 
+        Args:
+            is_long: Whether the round may last so long that a checkpoint should not wait for its end.
+
         Raises:
             RunFailed: The node communicated before its first round. Or the node was resumed, and ended its
                 round before it had repeated everything that the checkpoint recorded.
         """
-        if self._state is None and any(
-            isinstance(control_message, AdvanceRequest) for control_message in self._sent
-        ):
-            raise RunFailed(
-                f"node {self._node} communicated before it called node.rounds(), which checkpoints do not "
-                "support; move the communication into the first round, or remove the checkpoint table"
-            )
+        is_needed = self.guard is None or self._is_requested or is_long
+        if not is_needed and not self._is_recording:
+            return
+        if self._state is None and any(isinstance(sent, AdvanceRequest) for sent in self._sent):
+            self._communicated_early = True
+            if self.guard is None:
+                raise RunFailed(
+                    f"node {self._node} communicated before it called node.rounds(), which checkpoints do "
+                    "not support; move the communication into the first round, or remove the checkpoint table"
+                )
         if self._replaying:
             raise self._divergence_error("finished a round that it had not finished before the checkpoint")
-        self._state = self._collect_states()
+        self._obstacle = self._find_obstacle() if is_needed else None
+        self._is_recording = is_needed and self._obstacle is None
+        self._state = None  # Free the old copy first.
+        if self._is_recording:
+            self._state = self._collect_states()
         self._sent, self._sent_count = [], 0
         self._inputs, self._read_count = [], 0
         self._pushed = set()
+        self._report_ready()
 
     def finish_rounds(self) -> None:
         """Stop recording the node's messages, because the node has finished its last round.
@@ -156,13 +196,44 @@ class ReplayLog:
             [(0, incoming) for _, incoming in self._inputs[self._read_count :]],
             0,
         )
+        self._report_ready()
 
     # Saving and loading. A checkpoint is only made while no payload is in transit.
 
+    def record(self, on_ready: Callable[[], None]) -> None:
+        """Record all further rounds until ``release``, and call ``on_ready`` once the node can be saved."""
+        self._is_requested = True
+        self._on_ready = on_ready
+        if self._state is not None or self._saved is not None or self._rounds_finished:
+            self._report_ready()
+
+    def release(self) -> None:
+        """Withdraw the request of ``record``, because the checkpoint is over."""
+        self._is_requested = False
+        self._on_ready = None
+
+    def _report_ready(self) -> None:
+        if (on_ready := self._on_ready) is not None:
+            self._on_ready = None
+            on_ready()
+
+    def _find_obstacle(self) -> str | None:
+        if self._communicated_early:
+            return "the algorithm trains or communicates before its loop over node.rounds()"
+        return None if self.guard is None else self.guard.find_obstacle()
+
     def state(self) -> dict[str, Any]:
-        """Return the node's state at the start of its round, and its input and output since then."""
+        """Return the node's state at the start of its round, and its input and output since then.
+
+        Raises:
+            CheckpointError: The node cannot be saved. The message gives the reason.
+        """
         if self._saved is not None:  # The replay has not started yet.
             return dict(self._saved)
+        if self._rounds_finished:
+            self._obstacle = self._find_obstacle()
+        if self._obstacle is not None:
+            raise CheckpointError(self._obstacle)
         return {
             "state": self._collect_states() if self._rounds_finished else self._state,
             "lingers": self._rounds_finished,
@@ -183,7 +254,7 @@ class ReplayLog:
         A node that resumes from a checkpoint repeats its current round. Requests that the node had already
         sent before the checkpoint are not sent again.
         """
-        if self._record_if_new(advance_request):
+        if not self._is_recording or self._record_if_new(advance_request):
             self._client.request_advance(advance_request)
 
     def leave(self, node: int, at_ns: int, drop: bool) -> None:
@@ -191,7 +262,7 @@ class ReplayLog:
 
         A resumed node does not repeat this notice if it had already sent the notice before the checkpoint.
         """
-        if self._record_if_new((node, at_ns, drop)):
+        if not self._is_recording or self._record_if_new((node, at_ns, drop)):
             self._client.leave(node, at_ns, drop)
 
     def report_scores(self, report: ScoreReport) -> None:
@@ -199,7 +270,7 @@ class ReplayLog:
 
         A resumed node does not repeat the reports that it had already sent before the checkpoint.
         """
-        if self._record_if_new((report.at_ns, report.before_ns)):
+        if not self._is_recording or self._record_if_new((report.at_ns, report.before_ns)):
             self._client.report_scores(report)
 
     def observe(self, message: Message) -> None:
@@ -207,7 +278,7 @@ class ReplayLog:
 
         A resumed node does not send the copies again that it had already sent before the checkpoint.
         """
-        if self._record_if_new((message.round, message.time_ns)):
+        if not self._is_recording or self._record_if_new((message.round, message.time_ns)):
             self._client.observe(message)
 
     def push(self, outgoing: Sequence[Outgoing]) -> None:
@@ -216,25 +287,29 @@ class ReplayLog:
         A node that resumes from a checkpoint repeats its current round. Payloads that the node had already
         sent before the checkpoint are not sent again.
         """
+        if not self._is_recording:
+            self._client.push(outgoing)
+            return
         new = [entry for entry in outgoing if entry[1].sequence not in self._pushed]
         self._pushed.update(message.sequence for _, message in new)
         if new:
             self._client.push(new)
 
     def stage(self, outgoing: Sequence[Outgoing], queued: Container[int]) -> None:
-        """Do nothing. Other clients copy outgoing payloads into shared memory here, for receivers to read.
-
-        Checkpoints need a record of all messages that a node receives, and only ``receive`` makes that
-        record. A payload in shared memory would bypass ``receive``.
-        """
+        """Let the receivers of newly enqueued messages read them early, unless the node is replaying."""
+        if not self._is_recording or not self._replaying:
+            self._client.stage(outgoing, queued)
 
     def take_staged(self, sender: int, sequence: int) -> Message | None:
-        """Return None. Other clients read a message from shared memory here.
-
-        Checkpoints need a record of all messages that a node receives. So every message must arrive through
-        ``receive``, which makes that record.
-        """
-        return None
+        """Return a payload that ``sender`` has staged, or None. A replay gets it from ``receive`` instead."""
+        if not self._is_recording:
+            return self._client.take_staged(sender, sequence)
+        if self._replaying:
+            return None
+        message = self._client.take_staged(sender, sequence)
+        if message is not None:
+            self._record_input([message])
+        return message
 
     def disconnect(self, peer: int) -> float:
         """Disconnect from the failed ``peer``, and return for how many seconds its payloads may still arrive.
@@ -261,6 +336,10 @@ class ReplayLog:
         Raises:
             RunFailed: A resumed node waits for a message at a point where it originally did not.
         """
+        if not self._is_recording:
+            return self._client.receive(
+                block, describe, patient=patient, within_s=within_s, payloads=payloads
+            )
         if self._read_count < len(self._inputs):
             sent_before, incoming = self._inputs[self._read_count]
             if sent_before <= self._sent_count:
@@ -273,9 +352,8 @@ class ReplayLog:
         fresh_input = self._client.receive(
             block, describe, patient=patient, within_s=within_s, payloads=payloads
         )
-        if fresh_input is not None and not self._rounds_finished:
-            self._inputs.append((self._sent_count, fresh_input))
-            self._read_count += 1
+        if fresh_input is not None:
+            self._record_input(fresh_input)
         return fresh_input
 
     def wait_readable(self, fd: int, *, payloads: bool = True) -> bool:
@@ -288,6 +366,11 @@ class ReplayLog:
             select([fd], [], [])
             return True
         return self._client.wait_readable(fd, payloads=payloads)
+
+    def _record_input(self, incoming: Incoming) -> None:
+        if not self._rounds_finished:
+            self._inputs.append((self._sent_count, incoming))
+            self._read_count += 1
 
     def _collect_states(self) -> dict[str, Any]:
         return {name: owner.state() for name, owner in self._objects.items()}
@@ -311,7 +394,7 @@ class ReplayLog:
         if index == len(self._sent):
             self._sent.append(control_message)
             return True
-        if _without_sizes(self._sent[index]) != _without_sizes(control_message):
+        if _normalize(self._sent[index]) != _normalize(control_message):
             raise self._divergence_error("communicated differently than before the checkpoint")
         return False
 

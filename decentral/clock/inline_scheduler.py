@@ -52,6 +52,9 @@ class Checkpointer(Protocol):
         queue.
         """
 
+    def delays_stop(self) -> bool:
+        """Return whether an interrupted job should keep running, because it is about to save a checkpoint."""
+
 
 class Scheduler:
     """A cooperative scheduler that runs all nodes of a job in one thread, one at a time.
@@ -67,7 +70,8 @@ class Scheduler:
     Attributes:
         control_messages: For each node, the timekeeper's messages that the node has not read yet.
         payloads: For each node, the batches of messages from other nodes that it has not read yet.
-        staged: Messages that their receivers fetch when they need them, by (sender, sequence number).
+        staged: The messages that their receivers fetch when they need them, each with its receiver, by
+            (sender, sequence number).
     """
 
     def __init__(
@@ -87,20 +91,28 @@ class Scheduler:
         self.observe = observe
         self.control_messages: defaultdict[int, deque[TimekeeperMessage]] = defaultdict(deque)
         self.payloads: defaultdict[int, deque[list[Message]]] = defaultdict(deque)
-        self.staged: dict[tuple[int, int], Message] = {}
+        self.staged: dict[tuple[int, int], Outgoing] = {}
         self._tasks: dict[int, _Task] = {}
         self._ready: deque[int] = deque()
         self._cancelled = False
         self._interrupted = False
+        self._saves_before_stop = False
 
     def add(self, node: int, body: Callable[[], None]) -> None:
         """Register the function ``body`` that node ``node`` executes. Call this before ``run``."""
         self._tasks[node] = _Task(body)
         self._ready.append(node)
 
-    def interrupt(self) -> None:
-        """Make ``run`` stop at the next switch between nodes. This is safe to call from a signal handler."""
+    def interrupt(self, *, save: bool = False) -> None:
+        """Make ``run`` stop at the next switch between nodes. This is safe to call from a signal handler.
+
+        With ``save``, the job may first save a checkpoint.
+        """
+        self._saves_before_stop = save
         self._interrupted = True
+
+    def _delays_stop(self) -> bool:
+        return self._saves_before_stop and self._checkpointer is not None and self._checkpointer.delays_stop()
 
     def run(self) -> None:
         """Run all nodes until they have finished.
@@ -113,7 +125,7 @@ class Scheduler:
         """
         try:
             while self._ready or self._wake_idle():
-                if self._interrupted:
+                if self._interrupted and not self._delays_stop():
                     raise Interrupted("interrupted by the user")
                 self._run_node(self._ready.popleft())
             waits = [
@@ -152,6 +164,10 @@ class Scheduler:
         if self._checkpointer is not None and self._checkpointer.is_due() and self.timekeeper.staying:
             if not self.timekeeper.all_requested:
                 return  # Hold time still until all nodes are waiting for a grant.
+            for receiver, message in self.staged.values():  # A checkpoint saves only the input queues.
+                if not self.timekeeper.has_left(receiver):
+                    self.payloads[receiver].append([message])
+            self.staged.clear()
             self._checkpointer.save()
         try:
             timekeeper_messages = self.timekeeper.advance()
@@ -292,7 +308,7 @@ class InlineClient(Stateful):
             self.meta_bytes += header_bytes(self._batches.next(destination), messages)
             if self._stages_payloads and messages[0].kind in _STAGED_KINDS:
                 for message in messages:
-                    self._scheduler.staged[self._node, message.sequence] = message
+                    self._scheduler.staged[self._node, message.sequence] = destination, message
             else:
                 self._scheduler.deliver(destination, messages)
 
@@ -307,7 +323,8 @@ class InlineClient(Stateful):
 
         The message is removed from the dictionary. Return None if it is not there.
         """
-        return self._scheduler.staged.pop((sender, sequence), None)
+        entry = self._scheduler.staged.pop((sender, sequence), None)
+        return None if entry is None else entry[1]
 
     def observe(self, message: Message) -> None:
         """Pass a copy of the node's model to the observer, which evaluates the average of the nodes' models.

@@ -37,7 +37,7 @@ node which requests to answer, as soon as another node depends on them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from typing import Any, ClassVar, TypeAlias
@@ -231,6 +231,33 @@ class Timekeeper(Stateful):
     def now_ns(self) -> int:
         """The current emulated time: the time of the last processed event, or the end time of the job."""
         return self._end_ns if self.over else self._now_ns
+
+    def has_left(self, node_id: int) -> bool:
+        """Return whether node ``node_id`` has finished its rounds or has failed."""
+        return self._nodes[node_id].left
+
+    @property
+    def is_before_limit(self) -> bool:
+        """Whether all nodes wait for a grant, and none has acted in a way that a later time limit changes."""
+        for node in self._nodes:
+            if (request := node.advance_request) is None:
+                return False
+            if (request.at_ns if request.waits_for_round else request.wake_ns) >= self._limit_ns:
+                return False
+        return True
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load a saved ``state``. If the time limit is now later, the nodes wait until the new limit."""
+        super().restore(state)
+        old_timeouts = set()
+        for node_id, node in enumerate(self._nodes):
+            if (request := node.advance_request) is not None and request.waits_for_round:
+                old_timeouts.add((request.wake_ns, _GRANT, node_id, node.version, True))
+                node.advance_request = request._replace(wake_ns=max(request.wake_ns, self._limit_ns))
+        for index, event in enumerate(self._event_queue):
+            if event[1] == _GRANT and event in old_timeouts:
+                self._event_queue[index] = (max(event[0], self._limit_ns), *event[1:])
+        heapify(self._event_queue)
 
     def request_advance(self, advance_request: AdvanceRequest) -> None:
         """Accept a node's request to move its emulated clock forward. ``advance`` returns the reply later.

@@ -68,6 +68,9 @@ T = TypeVar("T")
 MAX_STEPS_PER_BLOCK = 50
 """The maximum number of local steps whose summed update is added to a model that was averaged meanwhile."""
 
+_OFFLINE_MARGIN_ROUNDS = 4
+"""A round can take longer than its training, so a node looks this many rounds ahead for offline periods."""
+
 # Cache the enum members, because looking them up would dominate the handling of most messages.
 _REPLY, _MODEL_REPLY, _MERGE = Kind.REPLY, Kind.MODEL_REPLY, Kind.MERGE
 
@@ -324,6 +327,8 @@ class Node:
             RoundsAreOver: The node was resumed from a checkpoint in which it had already finished its rounds.
                 decentral handles this exception, so do not catch it.
         """
+        if self._replay_log is not None:
+            self._replay_log.enter_loop()
         if self._replay_log is not None and self._replay_log.resuming:
             if self._replay_log.resume():
                 raise RoundsAreOver
@@ -331,7 +336,7 @@ class Node:
             self._node_log.start()
             self._evaluator.evaluate(at_ns=None if self._schedule.test_every_ns is None else 0)
             if self._replay_log is not None:
-                self._replay_log.start_round()
+                self._replay_log.start_round(is_long=self._goes_offline_soon())
         while self._round != self._schedule.max_rounds and self._now() < self._schedule.limit_ns:
             if self._communicator.stopped:
                 break
@@ -358,8 +363,16 @@ class Node:
             if self._schedule.is_evaluation_due(self._round):
                 self._evaluator.evaluate()
             if self._replay_log is not None:
-                self._replay_log.start_round()
+                self._replay_log.start_round(is_long=self._goes_offline_soon())
         self._rounds_finished = True
+
+    def _goes_offline_soon(self) -> bool:
+        """Return whether the node is offline at some time during the next few rounds."""
+        if self._pace is None:
+            return False
+        now_ns = self._now()
+        duration_ns = self._pace.duration_ns(now_ns, _OFFLINE_MARGIN_ROUNDS * self._durations(self._round))
+        return self._pace.away_ns(now_ns, now_ns + duration_ns) > 0
 
     def end(self, *, early: bool = False) -> None:
         """Finish the node after its last round. decentral calls this method when the algorithm returns.

@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeAlias
 
 from decentral.codec import Codec
 from decentral.errors import WireError
-from decentral.messages import Fate, MessageInfo, Outcome, QueueRule, Served, Totals
+from decentral.messages import ANY_TAG, Fate, MessageInfo, Outcome, QueueRule, Served, Totals
 
 COMPUTING = 1 << 62
 """The tag of an ``AdvanceRequest`` that only announces training.
@@ -64,6 +64,11 @@ class AdvanceRequest(NamedTuple):
     needed: int
     wake_ns: int
     lookahead_ns: int
+
+    @property
+    def waits_for_round(self) -> bool:
+        """Whether a synchronous node waits for a round's messages. ``wake_ns`` is then the time limit."""
+        return self.needed > 0 and ANY_TAG < self.tag < BUSY
 
 
 class AdvanceGrant(NamedTuple):
@@ -248,6 +253,8 @@ class DeadlockNotice(NamedTuple):
 
 # Messages for checkpoints, which ``decentral.launch.worker.timekeeper_server`` coordinates:
 #
+# 0. For an automatic checkpoint, ``Record`` comes first. Each node replies with ``Recording`` once it has
+# started a new round. Time keeps passing until all nodes have replied.
 # 1. On ``Pause``, a worker stops at its next wait or between two local steps. It then neither reads nor
 # pushes payloads, and reports in ``Paused`` how many batches it has pushed.
 # 2. When all workers are paused, these counts show which batches are still in transit. On ``Save``, each
@@ -287,11 +294,30 @@ class Saved(NamedTuple):
         worker: The number of the worker.
         digest: The checksum of the worker's file.
         log_bytes: The size of the worker's log at the point from which the worker would resume.
+        rounds: The number of rounds that a node had finished at that point, or None for other workers.
     """
 
     worker: int
     digest: str
     log_bytes: int
+    rounds: int | None = None
+
+
+class NotSaved(NamedTuple):
+    """A worker's report that it could not write its file for an automatic checkpoint, with the reason."""
+
+    worker: int
+    reason: str
+
+
+class Record(NamedTuple):
+    """A command to a node to record its rounds until ``Resume``, so that it can be saved."""
+
+
+class Recording(NamedTuple):
+    """A node's confirmation that it is ready to be paused and saved."""
+
+    worker: int
 
 
 class Pause(NamedTuple):
@@ -314,8 +340,8 @@ class Resume(NamedTuple):
     """A command to a paused worker to continue, whether the checkpoint was completed or abandoned."""
 
 
-CheckpointCommand: TypeAlias = Pause | Save | Resume
-WorkerReport: TypeAlias = WorkerReady | Paused | Saved
+CheckpointCommand: TypeAlias = Record | Pause | Save | Resume
+WorkerReport: TypeAlias = WorkerReady | Recording | Paused | Saved | NotSaved
 
 
 FromNode: TypeAlias = AdvanceRequest | Leave | ScoreReport | WorkerReport | ClockRequest | TrafficReport

@@ -110,7 +110,7 @@ _READ_BYTES = 1 << 16
 HEARTBEAT_INTERVAL_S = 1.0
 """The interval at which both ends of a connection to another host send a heartbeat."""
 HEARTBEAT_TIMEOUT_S = 6.0
-"""The other end of a connection counts as lost if nothing has arrived from it for this long."""
+"""By default, the other end of a connection counts as lost if nothing has arrived from it for this long."""
 
 
 class Connection(Generic[IncomingT, OutgoingT]):
@@ -131,6 +131,7 @@ class Connection(Generic[IncomingT, OutgoingT]):
     Attributes:
         ended: whether the other end has closed its stream.
         pending: the number of bytes that wait to be written. Call ``flush`` when ``outgoing`` is writable.
+        timeout_s: after how many seconds of silence the other end counts as lost.
     """
 
     def __init__(
@@ -148,6 +149,7 @@ class Connection(Generic[IncomingT, OutgoingT]):
         self._queue: deque[memoryview] = deque()
         self.ended = False
         self.pending = 0
+        self.timeout_s = HEARTBEAT_TIMEOUT_S
 
     def fileno(self) -> int:
         """Return a file descriptor that is readable when data has arrived or the stream has ended."""
@@ -218,8 +220,8 @@ class Connection(Generic[IncomingT, OutgoingT]):
 
     @property
     def timed_out(self) -> bool:
-        """Whether the other end has sent nothing, not even a heartbeat, for ``HEARTBEAT_TIMEOUT_S``."""
-        if self.silent_s <= HEARTBEAT_TIMEOUT_S:
+        """Whether the other end has sent nothing, not even a heartbeat, for ``timeout_s``."""
+        if self.silent_s <= self.timeout_s:
             return False
         # This process may have been too busy to read, so check for unread data.
         return not wait([self.fileno()], 0)

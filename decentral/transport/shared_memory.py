@@ -166,6 +166,18 @@ class PayloadMemory:
         self._entry_ints[offset // 8] = 0
         return Message(sender, round_, fragment, values, map_hash, time_ns, Kind(kind), sequence, age)
 
+    def withdraw(self, sender: int) -> list[Outgoing]:
+        """Remove and return the sent messages that their receivers have not read, to send them by socket.
+
+        Call this method only while no receiver reads, as in a checkpoint.
+        """
+        withdrawn = []
+        for block in self._blocks:
+            for sequence, receiver in block.sent.items():
+                if not self._stopped[receiver] and (message := self.take(sender, sequence)) is not None:
+                    withdrawn.append((receiver, message))
+        return withdrawn
+
     def stop_receiving(self, receiver: int) -> None:
         """Record that ``receiver`` will read no more messages, so that senders can reuse their space."""
         self._stopped[receiver] = 1

@@ -29,15 +29,16 @@ from __future__ import annotations
 
 import os
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from math import ceil, inf
 from pathlib import Path
-from typing import ClassVar, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 import numpy as np
 import zmq
 
 from decentral import AnyArray
+from decentral.checkpoint.replay_log import ReplayLog
 from decentral.codec import encode
 from decentral.errors import Deadlock, PreflightError, RunFailed, StalledError, WireError
 from decentral.messages import (
@@ -63,8 +64,11 @@ from decentral.node.timekeeper_protocol import (
     FromTimekeeper,
     JobStart,
     Leave,
+    NotSaved,
     Pause,
     Paused,
+    Record,
+    Recording,
     Resume,
     Save,
     Saved,
@@ -218,7 +222,7 @@ class ZmqTransport:
         self._peers: OrderedDict[tuple[int, bool], zmq.Socket[bytes]] = OrderedDict()
         self.batch_numbers = BatchNumbers()
         """Tracks the numbers of the batches that were sent and received through sockets."""
-        self._counting_numbers = self.batch_numbers if memory is None else BatchNumbers()
+        self.counting_numbers = self.batch_numbers if memory is None else BatchNumbers()
         """Batch numbers for counting header bytes as if no payload went through shared memory."""
         self.refused_frames: Counter[str] = Counter()
         """The number of refused frames by reason."""
@@ -283,7 +287,7 @@ class ZmqTransport:
         shared: _SharedFrames = {}
         header_bytes = 0
         for destination, messages in batches:
-            header = encode_header(self._job_id, self._counting_numbers.next(destination), messages)
+            header = encode_header(self._job_id, self.counting_numbers.next(destination), messages)
             header_bytes += len(header)
             if self._memory is None:
                 self._send_batch(destination, messages, header, shared)
@@ -355,6 +359,12 @@ class ZmqTransport:
             shared: _SharedFrames = {}
             for destination, message in self._memory.stage(self._node, local, queued):
                 self._send_batch(destination, [message], None, shared)
+
+    def unstage(self) -> None:
+        """Send the unread payloads in shared memory through sockets, so that a checkpoint includes them."""
+        if self._memory is not None:
+            for destination, message in self._memory.withdraw(self._node):
+                self._send_batch(destination, [message], None, {})
 
     def stop_receiving(self) -> None:
         """Record that this node will read no more messages.
@@ -507,6 +517,8 @@ def _make_frames(values: AnyArray, remote: bool) -> list[zmq.Frame]:
 GRACE_S = 2.0
 """How long messages from a node that has ended may still arrive, because the host or network may be busy."""
 
+_IGNORED = (Save, Resume, ClockReply, JobStart)
+
 
 class ZmqClient(Stateful):
     """A worker process's connection to the timekeeper and to the other workers, over ZeroMQ.
@@ -528,7 +540,7 @@ class ZmqClient(Stateful):
 
     NOT_SAVED: ClassVar[str] = (
         "_node _observer _transport _batch_bytes _timeout_s _idle_s _save _control _control_ms _timekeeper "
-        "_address _poller _control_poller"
+        "_address _poller _control_poller _replay_log"
     )
 
     def __init__(
@@ -548,7 +560,8 @@ class ZmqClient(Stateful):
         self._batch_bytes = batch_bytes
         self._timeout_s, self._idle_s = timeout_s, idle_s
         self.meta_bytes = 0
-        self._save: Callable[[int], Saved] | None = None
+        self._save: Callable[[int], Saved | NotSaved] | None = None
+        self._replay_log: ReplayLog | None = None
         self._pending: deque[list[Message]] = deque()
         """The batches that arrived while this worker was paused for a checkpoint."""
         self._batches = transport.batch_numbers
@@ -571,6 +584,16 @@ class ZmqClient(Stateful):
         """How many incoming messages and connections were rejected, for each reason."""
         return self._transport.refused
 
+    def state(self) -> dict[str, Any]:
+        """Return the state for a checkpoint, with the batch numbers that determine the headers' sizes."""
+        return super().state() | {"_counted": self._transport.counting_numbers.state()}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load the result of ``state``. Earlier releases stored only one kind of batch numbers."""
+        required = dict(state)
+        self._transport.counting_numbers.restore(required.pop("_counted", state["_batches"]))
+        super().restore(required)
+
     def close(self) -> None:
         """Do nothing. The sockets belong to the ``ZmqTransport``, which closes them."""
 
@@ -587,7 +610,9 @@ class ZmqClient(Stateful):
         self._transport.connect(addresses)
         self._transport.dial(self._control, self._timekeeper, self._address)
 
-    def greet(self, save: Callable[[int], Saved] | None = None) -> None:
+    def greet(
+        self, save: Callable[[int], Saved | NotSaved] | None = None, replay_log: ReplayLog | None = None
+    ) -> None:
         """Tell the timekeeper that this worker is ready to receive control messages.
 
         Nodes need to call this only if the job writes checkpoints.
@@ -595,8 +620,10 @@ class ZmqClient(Stateful):
         Args:
             save: a function that takes a checkpoint's number and writes this worker's state to that
                 checkpoint. It is None if the job has no checkpoints.
+            replay_log: records the rounds of this worker, if it is a node.
         """
         self._save = save
+        self._replay_log = replay_log
         self._send_control(WorkerReady(self._node))
 
     def request_advance(self, advance_request: AdvanceRequest) -> None:
@@ -679,7 +706,10 @@ class ZmqClient(Stateful):
                     ).with_wait(self._node, describe())
                 if isinstance(control_message, Pause):
                     self._pause_for_checkpoint(patient=patient)
-                elif not isinstance(control_message, Save | Resume | ClockReply | JobStart):
+                elif isinstance(control_message, Record):
+                    assert self._replay_log is not None
+                    self._replay_log.record(lambda: self._send_control(Recording(self._node)))
+                elif not isinstance(control_message, _IGNORED):
                     return control_message
             if payloads:
                 batch = self._pending.popleft() if self._pending else self._transport.receive_now()
@@ -769,6 +799,7 @@ class ZmqClient(Stateful):
         Raises:
             StalledError: a wait timed out.
         """
+        self._transport.unstage()
         self._send_control(Paused(self._node, self._batches.sent))
         control_message = self._wait_for_control("all other nodes to pause for a checkpoint", patient=patient)
         if isinstance(control_message, Save):
@@ -794,6 +825,8 @@ class ZmqClient(Stateful):
                 f"node {self._node} is paused for a checkpoint, but received the control message "
                 f"{control_message!r}",
             )
+        if self._replay_log is not None:
+            self._replay_log.release()
 
     def _wait_for_control(self, description: str, *, patient: bool) -> FromTimekeeper:
         """Wait for the timekeeper's next message and return it. Messages from other nodes stay unread.

@@ -6,7 +6,7 @@ executor may fork the agent instead (``launch/executors/forked_agent.py``). The 
 over standard input and output, so the same program works through a local pipe, ssh and srun.
 
 The agent exits, together with all its children, when its input closes. This is how it notices that the
-launcher has died. On a remote host, it also exits when it has received nothing for ``HEARTBEAT_TIMEOUT_S``,
+launcher has died. On a remote host, it also exits when it has received nothing for ``InitHost.timeout_s``,
 as after a network failure, and a watchdog kills it if it hangs.
 """
 
@@ -35,12 +35,12 @@ from decentral.data.storage import code_folder
 from decentral.errors import PreflightError
 from decentral.launch import protocol
 from decentral.launch.agent.file_collector import MAX_COLLECT_BYTES, FileCollector, write_chunk
-from decentral.launch.agent.launcher_connection import LauncherConnection, run_watchdog
+from decentral.launch.agent.launcher_connection import WATCHDOG_DELAY_S, LauncherConnection, run_watchdog
 from decentral.launch.agent.workers import WorkerGroup, now_ms
 from decentral.launch.experiment.pickling import deserialize
 from decentral.launch.experiment.run import WorldSpec
 from decentral.launch.process.event_loop import EventLoop
-from decentral.launch.process.exit_diagnosis import ExitDiagnosis
+from decentral.launch.process.exit_diagnosis import ExitDiagnosis, was_killed
 from decentral.launch.process.failure import error_report, format_with_traceback
 from decentral.launch.process.forking import Child, fork
 from decentral.launch.process.lifecycle import create_memory_file, gc_disabled, outlive_parent
@@ -224,17 +224,12 @@ class HostedJob:
             learning, loaded = self._load_learning(world, files)
             self._loaded = world, learning
             self._folder = command.folder
-            if separate_folder := host.launcher.watchdog is not None and not self._can_access_job_folder():
+            is_remote = host.launcher.watchdog is not None
+            if separate_folder := is_remote and not JobFolder(self._folder).belongs_to(command.run):
                 self._folder = self._create_private_folder(host.base / "scratch", "job-")
             self._resources.enter_context(FolderLock(self._folder, exclusive=False))
         nominal_ns = loaded.nominal_ns or world.compute.nominal_ns
         self.send(loaded._replace(nominal_ns=nominal_ns, separate_folder=separate_folder))
-
-    def _can_access_job_folder(self) -> bool:
-        """Return whether this host can access the launcher's job folder, for example on a shared disk."""
-        with suppress(OSError):
-            return bool(JobFolder(self._folder).probe.read_bytes() == self._load_command.run)
-        return False
 
     def _create_private_folder(self, parent: Path, prefix: str) -> Path:
         """Create a private folder that is removed when the job ends, and return its path."""
@@ -315,11 +310,7 @@ class HostedJob:
         stages_early = workload.run.clock == "virtual" and not (
             load_command.multi_host and not world.synchronous
         )
-        use_shared_memory = (
-            stages_early
-            and not world.checkpoint.enabled
-            and fits_shared_memory(workload.n, workload.batch_bytes)
-        )
+        use_shared_memory = stages_early and fits_shared_memory(workload.n, workload.batch_bytes)
         memory = PayloadMemory(workload.n, workload.batch_bytes) if use_shared_memory else None
         processes = [
             WorkerProcess(
@@ -334,6 +325,7 @@ class HostedJob:
                 core=core_of.get(number),
                 use_switch=use_switch,
                 memory=memory,
+                is_folder_shared=host.launcher.watchdog is not None and self._collector is None,
             )
             for number in numbers
         ]
@@ -351,9 +343,10 @@ class HostedJob:
 
         def on_exit() -> None:
             self._switch = None
-            description = ": ".join([diagnosis.describe(events.reap(switch)), *errors])
+            status = events.reap(switch)
+            description = ": ".join([diagnosis.describe(status), *errors])
             message = f"the process that forwards messages between nodes {description}"
-            self.send(ErrorReport(message))
+            self.send(ErrorReport(message, killed=was_killed(status) and not errors))
 
         events.watch_child(switch, lambda: errors.append(switch.channel.receive().message), on_exit)
 
@@ -464,10 +457,11 @@ class Agent:
 
         If it has, report every job as failed.
         """
-        exit_description = None if self.trainers is None else self.trainers.poll_exit()
-        for job in self._jobs.values() if exit_description else ():
-            job.send(ErrorReport(exit_description or ""))
-        return exit_description is not None
+        if self.trainers is None or (error := self.trainers.poll_exit()) is None:
+            return False
+        for job in self._jobs.values():
+            job.send(error_report(error))
+        return True
 
     def _handle_command(self, job: int, command: protocol.ToAgent) -> None:
         match command:
@@ -505,7 +499,9 @@ class Agent:
                 raise PreflightError(f"{error}; {advice}") from error
             self.listen = ListenAddress(host_facts["address"], command.ports)
         if command.remote:
-            self.launcher.watchdog = fork(run_watchdog, protocol.TO_WORKER, protocol.FROM_WORKER, [self._out])
+            self.launcher.timeout_s = command.timeout_s
+            watch = partial(run_watchdog, timeout_s=command.timeout_s + WATCHDOG_DELAY_S)
+            self.launcher.watchdog = fork(watch, protocol.TO_WORKER, protocol.FROM_WORKER, [self._out])
         with self.launcher.keep_alive():
             if self.trainers is None:
                 import_user_modules(command.modules)

@@ -24,7 +24,9 @@ from decentral.transport.channels import (
     send_heartbeats,
 )
 
-WATCHDOG_TIMEOUT_S = HEARTBEAT_TIMEOUT_S + 2.0
+WATCHDOG_DELAY_S = 2.0
+"""How much longer than the launcher the watchdog waits for a silent agent."""
+WATCHDOG_TIMEOUT_S = HEARTBEAT_TIMEOUT_S + WATCHDOG_DELAY_S
 """How long an agent may send no heartbeat before its watchdog kills it. The launcher has given up by then."""
 
 

@@ -98,7 +98,7 @@ def stop(
     now: Annotated[
         bool,
         typer.Option(
-            "--now", help="Stop without letting the nodes finish their logs, like pressing Ctrl-C twice."
+            "--now", help="Stop without a checkpoint and without finishing the logs, like Ctrl-C twice."
         ),
     ] = False,
 ) -> None:
@@ -106,7 +106,12 @@ def stop(
     from decentral.launch.progress import watch
 
     run_status = watch.find_run(run, out)
-    typer.echo(f"{run_status.name}: stopping", err=True)
+    typer.echo(
+        f"{run_status.name}: stopping"
+        if now
+        else f"{run_status.name}: stopping; jobs with unsaved work save a checkpoint first",
+        err=True,
+    )
     _show_status(watch.stop_run(run_status, now=now))
 
 

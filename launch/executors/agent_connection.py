@@ -16,10 +16,12 @@ from decentral.errors import RunFailed
 from decentral.launch.hosts.hosts import Host
 from decentral.launch.hosts.remote import LocalStarter, read_log_tail, terminate
 from decentral.launch.protocol import FROM_AGENT, ErrorReport, FromAgent, HostInfo, ToAgent
-from decentral.transport.channels import Connection
+from decentral.transport.channels import HEARTBEAT_INTERVAL_S, Connection
 
 _EXIT_TIMEOUT_S = 2.0
 """Seconds to wait for the agent's process to exit after its output has closed."""
+SILENT_AFTER_S = 3 * HEARTBEAT_INTERVAL_S
+"""A remote host is shown as silent if nothing has arrived from it for this many seconds."""
 
 
 class AgentConnection(Connection[FromAgent, ToAgent]):
@@ -62,6 +64,15 @@ class AgentConnection(Connection[FromAgent, ToAgent]):
     def lost(self) -> bool:
         """Whether this host is another machine, and has sent nothing for so long that it counts as lost."""
         return self.remote and bool(self.facts) and not self.ended and self.timed_out
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether this host is another machine, and has missed several heartbeats."""
+        return self.remote and self.silent_s > SILENT_AFTER_S
+
+    def describe_silence(self) -> str:
+        """Return the phrase that says that this host's agent has timed out."""
+        return f"is lost: it has not responded for {self.timeout_s:g} s"
 
     def flush(self) -> None:
         """Send as much of the buffered data to the host's agent process as it accepts without blocking.

@@ -21,7 +21,7 @@ from decentral.launch.executors.job_loop import HostConsistency, JobLoop, check_
 from decentral.launch.executors.launcher_absence import AbsenceDetector
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.hosts import DEFAULT_FOLDER, Host, Hosts
-from decentral.launch.hosts.placement import place_job
+from decentral.launch.hosts.placement import Placement, place_job
 from decentral.launch.hosts.remote import LocalStarter
 from decentral.launch.hosts.requirements import (
     AGENT_BYTES,
@@ -34,7 +34,7 @@ from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.trainers.devices import limit_inline_jobs
 from decentral.launch.user_code.user_modules import NO_USER_MODULES, UserModules
-from decentral.transport.channels import send_heartbeats
+from decentral.transport.channels import HEARTBEAT_TIMEOUT_S, send_heartbeats
 
 _POLL_INTERVAL_S = 0.5
 """Seconds between two checks for hosts that have gone silent."""
@@ -63,6 +63,8 @@ class ClusterExecutor(Executor):
     """
 
     nodes_per_core = 32
+    _timeout_s = HEARTBEAT_TIMEOUT_S
+    """After how many seconds of silence the launcher and a host give each other up."""
 
     def __init__(
         self,
@@ -149,20 +151,8 @@ class ClusterExecutor(Executor):
                 raise
         if interruption is not None and interruption.count:
             raise Interrupted("interrupted by the user")
-        for host in self._hosts.hosts:
-            connection = self._connections[host.name]
-            modules = () if host.local else self.user_modules.imports
-            network = (self._hosts.only(host.name) if self._inline else self._hosts).listen_request(host)
-            connection.write(
-                protocol.InitHost(
-                    host.name,
-                    host.folder or DEFAULT_FOLDER,
-                    modules,
-                    **network,
-                    inline=self._inline,
-                    visible_gpus=host.visible_gpus if self._use_gpus else "",
-                )
-            )
+        for connection in self._connections.values():
+            self._initialize(connection)
         if remote := [connection for connection in self._connections.values() if connection.remote]:
             absence = self._absence = AbsenceDetector()
 
@@ -172,6 +162,24 @@ class ClusterExecutor(Executor):
                     connection.send_heartbeat()
 
             self._heartbeat.enter_context(send_heartbeats(beat))
+
+    def _initialize(self, connection: AgentConnection) -> None:
+        """Send a new agent the settings of its host."""
+        host = connection.host
+        modules = () if host.local else self.user_modules.imports
+        network = (self._hosts.only(host.name) if self._inline else self._hosts).listen_request(host)
+        connection.timeout_s = self._timeout_s
+        connection.write(
+            protocol.InitHost(
+                host.name,
+                host.folder or DEFAULT_FOLDER,
+                modules,
+                **network,
+                inline=self._inline,
+                visible_gpus=host.visible_gpus if self._use_gpus else "",
+                timeout_s=self._timeout_s,
+            )
+        )
 
     def wait_for_hosts(self, interruption: Interruption | None = None) -> Mapping[str, dict[str, Any]]:
         """Wait until every host has sent its description, such as its cores, and return these by host name.
@@ -280,31 +288,16 @@ class ClusterExecutor(Executor):
     def start_job(self, job: Job, display: Progress, interruption: Interruption) -> None:
         """Start ``job``, either on the host with the most free capacity or split across all hosts.
 
-        This method first waits in two cases:
-
-        * If the connection to a host has broken, the method waits until the running jobs have ended. If one
-          of them continued without that host, ``job`` does not use the host either.
-        * If there is only one host, the method waits until the previous job's nodes have started. Otherwise
-          both jobs would compete for the same cores while they start.
+        If there is only one host, this method first waits until the previous job's nodes have started.
+        Otherwise both jobs would compete for the same cores while they start.
         """
-        single_host = len(self._hosts.hosts) == 1
-        while (self._running and any(connection.ended for connection in self._connections.values())) or (
-            single_host and any(loop.starting for loop in self._running.values())
-        ):
+        while len(self._hosts.hosts) == 1 and any(loop.starting for loop in self._running.values()):
             self._poll(display, interruption)
         try:
-            if self._absence_cause is not None:
-                raise Interrupted(self._absence_cause)
-            self._drop_lost_hosts(job, display)
-            hosts = self._pick_host(job.spec) if self._one_host_per_job else self._hosts
-            host_facts = self.wait_for_hosts(interruption)
-            if self._has_dropped_hosts and (
-                problems := check_job_on_hosts(job.spec, self._hosts, host_facts)
-            ):
-                raise PreflightError("\n".join(problems))
-            cores = {name: facts["cores"] for name, facts in host_facts.items()}
-            placement = place_job(job.spec, hosts, cores)
-        except (ConfigError, PreflightError, Interrupted) as error:
+            placement = self._place(job, display, interruption)
+            if interruption.count:  # The signal may have been handled before this job was running.
+                raise Interrupted("interrupted by the user")
+        except (ConfigError, PreflightError, RunFailed, Interrupted) as error:
             self._ended_jobs.append((job, outcome_from_error(error)))
             return
         number = next(self._job_numbers)
@@ -324,6 +317,23 @@ class ClusterExecutor(Executor):
             return
         self._running[number] = loop
 
+    def _place(self, job: Job, display: Progress, interruption: Interruption) -> Placement:
+        """Decide where the processes of ``job`` run.
+
+        If the connection to a host has broken, this method waits until the running jobs have ended. If one of
+        them continued without that host, ``job`` does not use the host either.
+        """
+        while self._running and any(connection.ended for connection in self._connections.values()):
+            self._poll(display, interruption)
+        if self._absence_cause is not None:
+            raise Interrupted(self._absence_cause)
+        self._drop_lost_hosts(job, display)
+        hosts = self._pick_host(job.spec) if self._one_host_per_job else self._hosts
+        host_facts = self.wait_for_hosts(interruption)
+        if self._has_dropped_hosts and (problems := check_job_on_hosts(job.spec, self._hosts, host_facts)):
+            raise PreflightError("\n".join(problems))
+        return place_job(job.spec, hosts, {name: facts["cores"] for name, facts in host_facts.items()})
+
     def _poll(self, display: Progress, interruption: Interruption) -> None:
         connections = [connection for connection in self._connections.values() if not connection.ended]
         for connection in connections:
@@ -339,7 +349,7 @@ class ClusterExecutor(Executor):
         for connection in connections:
             if connection in ready and not connection.ended:
                 self._read_messages(connection)
-        self._check_for_absence([connection for connection in connections if connection.remote], display)
+        self._check_contact([connection for connection in connections if connection.remote], display)
         starting = any(loop.starting for loop in self._running.values())
         for loop in self._running.values():
             loop.poll(busy=starting)
@@ -348,17 +358,24 @@ class ClusterExecutor(Executor):
                 reason = connection.describe_exit()
                 for loop in self._running.values():
                     loop.lose_agent(connection, reason)
-                if self._one_host_per_job:  # the jobs on other hosts continue
-                    del self._connections[connection.name]
-                    self._eligible_hosts.pop(connection.name, None)  # the host may never have been eligible
-                    connection.close(time.monotonic())
+                self._handle_lost_host(connection, reason, interruption)
         for number, loop in list(self._running.items()):
             if loop.is_over:
                 del self._running[number]
                 self._ended_jobs.append((loop.job, self._finalize_outcome(loop.job, loop.finish())))
         display.tick()
 
-    def _check_for_absence(self, remote: Sequence[AgentConnection], display: Progress) -> None:
+    def _handle_lost_host(self, connection: AgentConnection, reason: str, interruption: Interruption) -> None:
+        """React to an agent that has ended for ``reason``, after its jobs have been told."""
+        if self._one_host_per_job:  # the jobs on other hosts continue
+            self._remove_host(connection)
+
+    def _remove_host(self, connection: AgentConnection) -> None:
+        del self._connections[connection.name]
+        self._eligible_hosts.pop(connection.name, None)  # the host may never have been eligible
+        connection.close(time.monotonic())
+
+    def _check_contact(self, remote: Sequence[AgentConnection], display: Progress) -> None:
         """Interrupt all jobs if this machine is the reason why a connection in ``remote`` has broken."""
         if self._absence is None:
             return

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 def outcome_from_error(error: Exception) -> Outcome:
     """Return the final status of a job that raised ``error``: interrupted or failed, with the error text."""
     state: JobState = "interrupted" if isinstance(error, Interrupted) else "failed"
-    return Outcome(state, *error_report(error))
+    report = error_report(error)
+    return Outcome(state, report.message, report.exit_code, restartable=report.killed)
 
 
 def wait_readable(sources: Sequence[Any], timeout_s: float) -> list[Any]:
@@ -58,6 +59,11 @@ class Executor:
     @property
     def was_launcher_absent(self) -> bool:
         """Whether the hosts have given up after losing contact with the launcher, so no job can start."""
+        return False
+
+    @property
+    def lacks_hosts(self) -> bool:
+        """Whether too few hosts remain, and the others have not returned in time, so no job can start."""
         return False
 
     def start_job(self, job: Job, display: Progress, interruption: Interruption) -> None:

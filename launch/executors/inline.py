@@ -18,24 +18,23 @@ from decentral.breakpoints import (
     uses_other_debugger,
 )
 from decentral.codec import Codec
-from decentral.errors import ConfigError, Interrupted, RunFailed
+from decentral.errors import ConfigError, Interrupted, ProcessKilled, RunFailed
 from decentral.launch.executors.executor import Executor, outcome_from_error, wait_readable
-from decentral.launch.process.exit_diagnosis import ExitDiagnosis
+from decentral.launch.process.exit_diagnosis import ExitDiagnosis, was_killed
 from decentral.launch.process.forking import Child, fork
 from decentral.launch.process.lifecycle import ProgressTable, flush_output, gc_disabled
 from decentral.launch.process.signals import Interruption
 from decentral.launch.process.torch_children import can_fork_torch
 from decentral.launch.progress.display import Progress
-from decentral.launch.protocol import Evaluated
+from decentral.launch.protocol import Evaluated, Note
 from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.trainers.devices import choose_device
 from decentral.launch.trainers.fingerprint import check_compiled, compute_fingerprint
 from decentral.launch.trainers.local import load_learning, load_task
 from decentral.launch.user_code.late_files import ReadRecorder
 from decentral.launch.worker.agent_channel import ProgressReporter
-from decentral.launch.worker.inline_job import create_inline_job
+from decentral.launch.worker.inline_job import JobListener, create_inline_job
 from decentral.launch.worker.workload import build_workload
-from decentral.node.log import Listener
 from decentral.system import raise_open_file_limit
 from decentral.training.interfaces import LoadedTask
 from decentral.transport.channels import Channel
@@ -98,7 +97,7 @@ class InlineExecutor(Executor):
         table = ProgressTable(job.arm.nodes)
 
         def body(channel: Channel[_JobMessage, _JobMessage]) -> None:
-            with Interruption().installed() as signals:
+            with Interruption(counts_once=True).installed() as signals:
                 signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
                 outcome = self.run_as_child(job, ProgressReporter(channel.send, table), signals)
             channel.send(_JobEnded(outcome))
@@ -125,7 +124,7 @@ class InlineExecutor(Executor):
     def run_as_child(
         self,
         job: Job,
-        listener: Listener,
+        listener: JobListener,
         interruption: Interruption,
         *,
         device: str | None = None,
@@ -166,7 +165,7 @@ class InlineExecutor(Executor):
     def _run(
         self,
         job: Job,
-        listener: Listener,
+        listener: JobListener,
         interruption: Interruption,
         breakpoints: AbstractContextManager[None],
         *,
@@ -244,6 +243,8 @@ class InlineExecutor(Executor):
         match message:
             case Evaluated():
                 display.evaluated(*message)
+            case Note(text):
+                display.note_once(text)
             case _JobEnded(outcome):
                 child.kill_and_wait()
                 return outcome
@@ -254,7 +255,8 @@ class InlineExecutor(Executor):
         description = self._diagnosis.describe(status)
         if interruption.count:
             return outcome_from_error(Interrupted("interrupted by the user"))
-        return outcome_from_error(RunFailed(f"the process of this job {description}"))
+        error_type = ProcessKilled if was_killed(status) else RunFailed
+        return outcome_from_error(error_type(f"the process of this job {description}"))
 
 
 POLL_INTERVAL_S = 0.2
@@ -271,6 +273,6 @@ class _JobEnded(NamedTuple):
     outcome: Outcome
 
 
-_JobMessage: TypeAlias = Evaluated | _JobEnded
+_JobMessage: TypeAlias = Evaluated | Note | _JobEnded
 _Child: TypeAlias = Child[_JobMessage, _JobMessage]
 _JOB_CODEC = Codec[_JobMessage](_JobMessage)

@@ -9,31 +9,25 @@ import json
 import math
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from decentral.clock.wall_clock import TRUSTWORTHY, assess_fidelity
-from decentral.errors import DataError, PreflightError, format_ranges
+from decentral.errors import DataError, PreflightError, format_ranges, join_with_and
 from decentral.files.atomic_write import write_atomically
 from decentral.launch import protocol
-from decentral.launch.agent.file_collector import read_chunks, write_chunk
 from decentral.launch.executors.agent_connection import AgentConnection
+from decentral.launch.executors.job_checkpoints import JobCheckpoints
 from decentral.launch.executors.supervisor import Order, Phase, Supervisor
 from decentral.launch.experiment.pickling import serialize
 from decentral.launch.hosts.placement import Placement
 from decentral.launch.progress.display import Progress
-from decentral.launch.run_folder.checkpoints import (
-    INDEX_FILE,
-    CheckpointSchedule,
-    checkpoint_folder,
-    prune_checkpoints,
-)
+from decentral.launch.run_folder.checkpoint_schedule import describe_saving
 from decentral.launch.run_folder.input_files import read_input_files
 from decentral.launch.run_folder.lost_nodes import LostNode
 from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.trainers.fingerprint import Fingerprint, compare_fingerprints
 from decentral.messages import JOB_ID_BYTES
-from decentral.transport.channels import HEARTBEAT_TIMEOUT_S
 from decentral.transport.encryption import Endpoint
 
 STOP_MARGIN_S = 5.0
@@ -56,6 +50,10 @@ class JobLoop:
         display: receives progress events.
         consistency: checks that the hosts have the same data and compute the same results.
         inline: whether all nodes run in one process on one host.
+
+    Attributes:
+        returned_hosts: the hosts that the job lacked at its start and could use now. If there are any, the
+            job ends after its next checkpoint, so that it is restarted with them.
     """
 
     def __init__(
@@ -92,8 +90,10 @@ class JobLoop:
         self._endpoints: dict[int, Endpoint] = {}
         self._stop_deadline_s = math.inf
         """The monotonic time after which agents that have not stopped their nodes count as lost."""
-        self._schedule = CheckpointSchedule(job.arm.checkpoint, rounds)
-        self._checkpoint_pending = False
+        self._checkpoints = JobCheckpoints(job, display)
+        self._save_deadline_s: float | None = None
+        """The monotonic time until which an interrupted job may wait for its last checkpoint."""
+        self.returned_hosts: Sequence[str] = ()
 
     def start(self) -> None:
         """Start the job by telling each of its hosts to load the job's data.
@@ -134,6 +134,11 @@ class JobLoop:
         return self._connections
 
     @property
+    def offered_hosts(self) -> Iterable[str]:
+        """The names of the hosts among which the job's processes were placed."""
+        return self._placement.cores
+
+    @property
     def starting(self) -> bool:
         """Whether the hosts are still loading data or forking nodes, and so cannot handle other messages."""
         return self._supervisor.starting
@@ -150,9 +155,7 @@ class JobLoop:
         with self._abort_on_write_error():
             for connection in list(self._connections.values()):
                 if connection.lost:
-                    self.lose_agent(
-                        connection, f"is lost: it has not responded for {HEARTBEAT_TIMEOUT_S:g} s"
-                    )
+                    self.lose_agent(connection, connection.describe_silence())
                 elif (
                     now_s > self._stop_deadline_s
                     and not connection.ended
@@ -166,7 +169,15 @@ class JobLoop:
                 if isinstance(stalled, str) and now_s - since_s > timeout_s:
                     text = f"{stalled} {description}, for longer than run.liveness_timeout_s = {timeout_s:g}"
                     self._send_orders(self._supervisor.refused(text))
-            self._request_checkpoint()
+            if self._save_deadline_s is None:
+                self._request_checkpoint()
+            elif now_s > self._save_deadline_s or self._is_blocked or not self._can_save:
+                self._stop_without_saving()
+
+    def _stop_without_saving(self) -> None:
+        if orders := self._supervisor.interrupted():
+            self._display.note(f"{self.job.spec.name}: stopping without waiting longer for the checkpoint")
+            self._send_orders(orders)
 
     def handle_message(self, connection: AgentConnection, message: protocol.FromAgent) -> None:
         """Handle a control message that the host behind ``connection`` has sent about this job."""
@@ -179,13 +190,13 @@ class JobLoop:
         self._display.record_contact(name)
 
     def interrupt(self, *, immediately: bool) -> None:
-        """Stop the job at the user's request.
+        """Stop the job at the user's request, after a checkpoint if the job has unsaved work.
 
         With ``immediately``, do not wait for the nodes to stop. Instead, terminate each host's agent, which
         is the process that runs the host's nodes.
         """
         with self._abort_on_write_error():
-            self._send_orders(self._supervisor.interrupted())
+            self._send_orders(self._supervisor.interrupted() if immediately else self._stop_after_saving())
             if immediately:
                 connections = list(self._connections.values())
                 for connection in connections:
@@ -223,6 +234,7 @@ class JobLoop:
             lost=tuple(supervisor.lost.values()),
             devices={host: ", ".join(message.devices) for host, message in self._loaded.items()},
             training={host: message.setup for host, message in self._loaded.items() if message.setup},
+            restartable=supervisor.restartable,
         )
 
     @contextmanager
@@ -270,50 +282,72 @@ class JobLoop:
         for host, connection in self._connections.items():
             self._active_hosts.add(host)
             self._display.update_host(host, "starting", len(self._workers_on(host)))
-            self._send_checkpoint(host)
+            if self._loaded[host].separate_folder:
+                for chunk in self._checkpoints.read_resumed_files(host, self._placement.workers_on(host)):
+                    connection.write(chunk, self._number)
             connection.write(protocol.ForkWorkers(nominal_ns), self._number)
         return []
 
     # Checkpoints
 
-    def _request_checkpoint(self) -> None:
-        """Request a checkpoint of the job if one is due and the previous one is complete.
+    @property
+    def _can_save(self) -> bool:
+        """Whether the job is running and has checkpoints. It makes none once a node has failed."""
+        supervisor = self._supervisor
+        is_running = supervisor.state == "running" and not supervisor.starting
+        return is_running and not supervisor.lost and self.job.spec.world.has_checkpoints
+
+    def _request_checkpoint(self, *, now: bool = False) -> None:
+        """Request a checkpoint of the job if one is due, or with ``now``, unless one is still pending.
 
         The request goes to the timekeeper, the process that advances emulated time, because it can pause all
-        nodes at once. Once a node has failed, the job makes no more checkpoints.
+        nodes at once. An inline job follows its own schedule.
         """
-        supervisor = self._supervisor
-        if self._inline or self._checkpoint_pending or supervisor.starting:
+        if self._checkpoints.is_pending or not self._can_save:
             return
-        if supervisor.state != "running" or supervisor.lost:
-            return
-        rounds = min(supervisor.workers[node].round for node in range(self.job.arm.nodes))
-        if self._schedule.due(rounds, time.monotonic()):
-            self._checkpoint_pending = True
+        nodes = () if self._inline else range(self.job.arm.nodes)
+        rounds = min((self._supervisor.workers[node].round for node in nodes), default=0)
+        is_due = self._checkpoints.schedule.due(rounds, time.monotonic())
+        if (is_due or now) and not self._inline:
+            self._checkpoints.is_pending = True
             self._send_to_timekeeper(protocol.CheckpointMessage(rounds))
 
-    def _send_checkpoint(self, host: str) -> None:
-        """If the job is being resumed, send the files of its checkpoint to ``host``.
+    def _stop_after_saving(self) -> list[Order]:
+        """Return the orders that stop the job, or first request a checkpoint if work would be lost."""
+        now_s = time.monotonic()
+        delay_s = self._checkpoints.schedule.allow_stop_delay_s(now_s)
+        if not delay_s or not self._can_save or self._is_blocked:
+            return self._supervisor.interrupted()
+        if self._inline:  # The job's process saves when it gets the signal.
+            return self._supervisor.interrupted(delay_s)
+        self._display.note(describe_saving(self.job.spec.name))
+        self._save_deadline_s = now_s + delay_s
+        self._request_checkpoint(now=True)
+        return []
 
-        Nothing is sent if the host can read the launcher's run folder directly.
+    @property
+    def _is_blocked(self) -> bool:
+        """Whether a stopped process or a silent host keeps the job from completing a checkpoint."""
+        is_stopped = any(
+            description.startswith("is stopped") for description, _ in self._supervisor.stalls.values()
+        )
+        return is_stopped or any(connection.is_silent for connection in self._connections.values())
 
-        Raises:
-            PreflightError: a file cannot be read.
-        """
-        checkpoint, folder = self.job.resumed, self.job.folder
-        if checkpoint is None or not self._loaded[host].separate_folder:
-            return
-        workers = self._placement.workers_on(host)
-        # Send the host's output log too: the host appends to its copy, which later replaces the launcher's.
-        paths = [*map(checkpoint.file, workers), *map(checkpoint.log, workers), folder.log(host)]
-        for path in [*paths, checkpoint_folder(folder, checkpoint.number) / INDEX_FILE]:
-            try:
-                for piece in read_chunks(path, path.relative_to(folder.path).as_posix()):
-                    self._connections[host].write(piece, self._number)
-            except FileNotFoundError:
-                pass  # nothing has been written to this log yet
-            except OSError as error:
-                raise PreflightError(f"cannot read {path} to resume from it: {error.strerror}") from error
+    def _end_checkpoint(
+        self, message: protocol.CheckpointMessage | protocol.CheckpointSkipped
+    ) -> list[Order]:
+        """Record how a checkpoint has ended, and return the orders that were waiting for it."""
+        if isinstance(message, protocol.CheckpointSkipped):
+            self._checkpoints.handle_skipped(message)
+        else:
+            transferred = any(loaded.separate_folder for loaded in self._loaded.values())
+            self._checkpoints.handle_saved(message, transferred=transferred)
+        if self._save_deadline_s is not None:
+            return self._supervisor.interrupted()
+        if self.returned_hosts and isinstance(message, protocol.CheckpointMessage):
+            cause = f"host {join_with_and(self.returned_hosts)} can be used again"
+            return self._supervisor.refused(cause, restartable=True)
+        return []
 
     # Orders
 
@@ -379,14 +413,15 @@ class JobLoop:
                 if self._loaded.keys() >= self._connections.keys() and self._supervisor.state == "running":
                     return self._fork_workers()
             case protocol.FileChunk():
-                write_chunk(self.job.folder.path, name, message)
+                self._checkpoints.store(name, message)
             case protocol.CloseJob():
                 self._active_hosts.discard(name)
                 self._display.update_host(name, "done", 0)
-            case protocol.ErrorReport(description, code):
-                return self._supervisor.refused(
-                    f"host {name}: {description}" if self._remote else description, code
-                )
+            case protocol.ErrorReport(description, code, killed):
+                cause = f"host {name}: {description}" if self._remote else description
+                return self._supervisor.refused(cause, code, restartable=killed)
+            case protocol.Note(text):
+                self._display.note_once(text)
             case protocol.Stalled(None, pid, description, for_s):
                 trainer = f"trainer {pid} on host {name}"
                 self._supervisor.stalled(trainer, description, time.monotonic() - for_s)
@@ -418,14 +453,12 @@ class JobLoop:
                 supervisor.lost[node] = loss
                 self._display.node_lost(node)
                 self._display.note(f"{loss.description}; the other nodes continued without it")
-            case protocol.CheckpointMessage():
-                self._checkpoint_pending = False
-                transferred = any(loaded.separate_folder for loaded in self._loaded.values())
-                prune_checkpoints(self.job.folder, self.job.spec.world.participants, transferred=transferred)
+            case protocol.CheckpointMessage() | protocol.CheckpointSkipped():
+                return self._end_checkpoint(message)
             case protocol.Done(worker):
                 return supervisor.done(worker)
-            case protocol.Failed(worker, description, waited, shared):
-                return supervisor.failed(worker, description, waited=waited, shared=shared)
+            case protocol.Failed(worker, description, waited, shared, killed):
+                return supervisor.failed(worker, description, waited=waited, shared=shared, killed=killed)
             case protocol.Exited(worker):
                 orders = supervisor.exited(*message)
                 host = supervisor.workers[worker].host

@@ -37,7 +37,7 @@ from decentral.launch.process.lifecycle import ProgressTable
 from decentral.launch.process.signals import Interruption
 from decentral.launch.process.spawning import Exited, Parent, Printed, SpawnedChild
 from decentral.launch.progress.display import Progress
-from decentral.launch.protocol import Evaluated
+from decentral.launch.protocol import Evaluated, Note
 from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.trainers.devices import choose_device, limit_inline_jobs
 from decentral.launch.trainers.fingerprint import warm_up
@@ -262,6 +262,8 @@ class SpawningExecutor(InlineExecutor):
                     display.progress(*update)
             case Evaluated():
                 display.evaluated(*message)
+            case Note(text):
+                display.note_once(text)
             case Outcome():
                 self._workers[child].job = None
                 if not _leaves_no_state(job, message):

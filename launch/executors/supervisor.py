@@ -20,6 +20,7 @@ from typing import TypeAlias
 
 from decentral.errors import Interrupted, RunFailed
 from decentral.launch.process.exit_diagnosis import describe_exit as describe
+from decentral.launch.process.exit_diagnosis import was_killed
 from decentral.launch.protocol import NodesLost, Proceed, Release, Stop
 from decentral.launch.run_folder.lost_nodes import MIN_NODES, LostNode
 from decentral.launch.run_folder.manifest import JobState
@@ -75,6 +76,8 @@ class Supervisor:
         self.state: JobState = "running"
         self.cause: str | None = None
         self.exit_code = 0
+        self.restartable = False
+        """Whether the cause of the failure lies outside the job, such as a lost host or a killed process."""
         *others, last = sorted(hosts)
         self._roles = {last: ("the process", "(it runs all nodes)")}
         if others:
@@ -137,7 +140,13 @@ class Supervisor:
             self.stalls[process] = description, since_s
 
     def failed(
-        self, number: int, description: str, *, waited: bool = False, shared: bool = False
+        self,
+        number: int,
+        description: str,
+        *,
+        waited: bool = False,
+        shared: bool = False,
+        killed: bool = False,
     ) -> list[Order]:
         """Handle an exception in one of the job's processes (workers), and return the commands to send.
 
@@ -148,6 +157,7 @@ class Supervisor:
                 hangs, that worker is reported as the cause.
             shared: whether the failure involves other workers too, as in a deadlock, so that the job cannot
                 continue.
+            killed: whether a process on which the worker depends was killed from outside.
         """
         detail = f"failed {self._describe_position(number, self.workers[number].phase)}: {description}"
         failed = f"{self.name(number)} {detail}"
@@ -161,7 +171,12 @@ class Supervisor:
         ]
         if waited and stalled:
             failed = f"{'; '.join(stalled)}; other nodes timed out waiting for it: {failed}"
-        return self._fail(failed) if waited or shared else self._handle_lost_workers([number], detail, failed)
+        if waited:  # If no process hangs, a connection between two hosts may have broken.
+            has_several_hosts = len({worker.host for worker in self.workers.values()}) > 1
+            return self._fail(failed, restartable=has_several_hosts and not stalled)
+        if shared:
+            return self._fail(failed)
+        return self._handle_lost_workers([number], detail, failed, restartable=killed)
 
     def exited(self, number: int, status: int, diagnosis: str | None = None) -> list[Order]:
         """Handle the exit of a worker's process.
@@ -177,7 +192,9 @@ class Supervisor:
         orders: list[Order] = []
         if before is not Phase.DONE or status != 0 or not self._released:
             description = f"{diagnosis or describe(status)} {self._describe_position(number, before)}"
-            orders = self._handle_lost_workers([number], description, f"{self.name(number)} {description}")
+            cause = f"{self.name(number)} {description}"
+            killed = was_killed(status) or status == Interrupted.exit_code  # A worker handles SIGTERM.
+            orders = self._handle_lost_workers([number], description, cause, restartable=killed)
         self._finish_if_over()
         return orders
 
@@ -198,41 +215,45 @@ class Supervisor:
         detail = f"was lost: {cause}"
         if incomplete:
             cause += "; not all of its logs and models had arrived"
-        orders = self._handle_lost_workers(missing, detail, cause)
+        orders = self._handle_lost_workers(missing, detail, cause, restartable=True)
         for number in on_host:
             self.workers[number].phase = Phase.EXITED
         self._finish_if_over()
         if incomplete:
-            orders = self.incomplete(cause) or orders
+            orders = self.incomplete(cause, restartable=True) or orders
         return orders
 
-    def refused(self, cause: str, exit_code: int = RunFailed.exit_code) -> list[Order]:
+    def refused(
+        self, cause: str, exit_code: int = RunFailed.exit_code, *, restartable: bool = False
+    ) -> list[Order]:
         """Fail the job because a host cannot carry out a command, and return the command that stops the job.
 
         The job fails even if it is configured to continue without failed nodes.
         """
-        return self._fail(cause, exit_code)
+        return self._fail(cause, exit_code, restartable=restartable)
 
-    def incomplete(self, cause: str, exit_code: int = RunFailed.exit_code) -> list[Order]:
+    def incomplete(
+        self, cause: str, exit_code: int = RunFailed.exit_code, *, restartable: bool = False
+    ) -> list[Order]:
         """Mark the job as failed because some of its logs or models will never reach the launcher.
 
         This applies even if all of the job's processes have finished successfully.
         """
         if self.state == "done":
             self.state = "running"
-        return self._fail(cause, exit_code)
+        return self._fail(cause, exit_code, restartable=restartable)
 
     def lost_at(self, number: int, time_s: float) -> None:
         """Record the time on the job's clock at which node ``number`` failed."""
         self.lost[number] = replace(self.lost[number], time_s=time_s)
 
-    def interrupted(self) -> list[Order]:
-        """Stop the job because the user has interrupted it."""
+    def interrupted(self, delay_s: float = 0.0) -> list[Order]:
+        """Stop the job because the user has interrupted it. The workers may take ``delay_s`` seconds more."""
         if self.state != "running":
             return []
         self.state = "interrupted"
         self.cause, self.exit_code = "interrupted by the user", Interrupted.exit_code
-        return [Stop(INTERRUPT_GRACE_MS)]
+        return [Stop(INTERRUPT_GRACE_MS + round(1000 * delay_s))]
 
     def abandoned(self, cause: str) -> list[Order]:
         """Interrupt the job because its hosts have lost contact with the launcher, as ``cause`` explains.
@@ -243,7 +264,9 @@ class Supervisor:
         self.state, self.cause, self.exit_code = "interrupted", cause, Interrupted.exit_code
         return [Stop(INTERRUPT_GRACE_MS)]
 
-    def _handle_lost_workers(self, numbers: Sequence[int], detail: str, cause: str) -> list[Order]:
+    def _handle_lost_workers(
+        self, numbers: Sequence[int], detail: str, cause: str, *, restartable: bool
+    ) -> list[Order]:
         """Handle the failure of the processes ``numbers``: continue without them if allowed, or else fail the
         job.
         """
@@ -251,7 +274,7 @@ class Supervisor:
             return []
         new = [number for number in numbers if number not in self.lost]
         if not self._tolerate_losses or not self._started or not self._roles.keys().isdisjoint(new):
-            return self._fail(cause) if new or not numbers else []
+            return self._fail(cause, restartable=restartable) if new or not numbers else []
         for number in new:
             worker = self.workers[number]
             self.lost[number] = LostNode(number, worker.host, detail, worker.round)
@@ -284,10 +307,13 @@ class Supervisor:
         if self.over and self._released and self.state == "running":
             self.state = "done"
 
-    def _fail(self, cause: str, exit_code: int = RunFailed.exit_code) -> list[Order]:
+    def _fail(
+        self, cause: str, exit_code: int = RunFailed.exit_code, *, restartable: bool = False
+    ) -> list[Order]:
         if self.state != "running":
             return []
         self.state, self.cause, self.exit_code = "failed", cause, exit_code
+        self.restartable = restartable
         return [Stop(FAILURE_GRACE_MS)]
 
     def _advance(self, number: int, before: Phase, after: Phase) -> bool:

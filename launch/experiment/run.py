@@ -62,7 +62,7 @@ class TrainingSpec:
     backdoor: bool
     """Whether the attack is a backdoor. Its success rate is then a metric, even with zero adversaries."""
     resumable: bool
-    """Whether the job saves checkpoints."""
+    """Whether the user has asked for checkpoints, so that the task must support them."""
     privacy: PrivacySettings | None
     measured: bool
     """Whether a round's emulated compute time is the measured training time on this machine."""
@@ -166,6 +166,11 @@ class WorldSpec:
     def participants(self) -> int:
         """The number of nodes, plus 1 if the job has a server. With n nodes, the server has the number n."""
         return self.nodes + (self.server is not None)
+
+    @property
+    def has_checkpoints(self) -> bool:
+        """Whether the job may save checkpoints, automatically or on the user's schedule."""
+        return self.run.clock == "virtual" and (self.checkpoint.enabled or self.checkpoint.is_automatic)
 
     @property
     def network_with_server(self) -> NetworkModel:

@@ -426,7 +426,8 @@ class RunSettings(Settings):
     round. All arms then use the shortest of these intervals. In wall-clock time, nodes are evaluated every
     ``test_after`` rounds.
 
-    With ``on_node_failure = "continue"``, a job goes on when a node fails. The other nodes wait for the
+    With ``on_node_failure = "restart"``, a job continues from its last checkpoint after a host was lost or a
+    process was killed. With ``"continue"``, the job goes on without a failed node. The others wait for the
     failed node for ``failure_deadline_s`` seconds. After that, they continue without it and ignore its
     messages.
 
@@ -452,7 +453,10 @@ class RunSettings(Settings):
             If the job runs in emulated time, only the seconds in which no node is computing count toward this
             timeout.
         save_models: whether to save the final model of every node.
-        on_node_failure: whether the job stops or continues when a node fails.
+        on_node_failure: whether the job restarts, stops or continues when a node fails. A job in wall-clock
+            time cannot restart, so its default is `stop`. See docs/failures.md.
+        outage_timeout_s: how many wall-clock seconds a host or the launcher may be silent before it counts
+            as lost. This key applies if all arms have `on_node_failure = "restart"`.
         failure_deadline_s: how many seconds the remaining nodes wait for a failed node before they continue
             without it. This key applies with `on_node_failure = "continue"`. In emulated time, the default is
             the training time of one round (`compute.time_per_round`). In wall-clock time, the default is 1
@@ -472,7 +476,8 @@ class RunSettings(Settings):
     init: Annotated[str, AfterValidator(check_init)] = "common"
     liveness_timeout_s: Annotated[float, Field(ge=0.1, le=1e6, examples=[300.0])] = 300.0
     save_models: bool = True
-    on_node_failure: Literal["stop", "continue"] = "stop"
+    on_node_failure: Literal["restart", "stop", "continue"] = "restart"
+    outage_timeout_s: Annotated[float, Field(ge=2, le=3600, examples=[60.0])] = 60.0
     failure_deadline_s: Annotated[float, Field(gt=0, le=1e9, examples=[5.0])] | None = None
     merge_at_end: bool = False
     stop_at_target: bool = False
@@ -485,14 +490,25 @@ class RunSettings(Settings):
         if self.clock == "wall" and self.test_every_s is not None:
             expectation = 'with clock = "wall", evaluations are scheduled by rounds, not by seconds'
             raise validation_error(expectation, "use test_after instead", "test_every_s", self.test_every_s)
-        if self.on_node_failure == "stop" and self.failure_deadline_s is not None:
+        if self.clock == "wall":
+            self.stop_in_wall_clock_time()
+        if self.on_node_failure != "continue" and self.failure_deadline_s is not None:
             expectation = 'this key applies only with on_node_failure = "continue"'
             advice = "add that setting or remove this key"
             raise validation_error(expectation, advice, "failure_deadline_s", self.failure_deadline_s)
         if self.merge_at_end and self.on_node_failure == "continue":
             expectation = "the final merge needs every node, so it cannot continue after a node fails"
-            raise validation_error(expectation, 'use on_node_failure = "stop"', "merge_at_end", True)
+            raise validation_error(expectation, "remove on_node_failure", "merge_at_end", True)
         return self
+
+    def stop_in_wall_clock_time(self, key: str = "on_node_failure") -> None:
+        """Replace the default ``"restart"`` with ``"stop"``, and refuse it if the user has set ``key``."""
+        if self.on_node_failure != "restart":
+            return
+        if "on_node_failure" in self.model_fields_set:
+            expectation = "a job in wall-clock time has no checkpoints to restart from"
+            raise validation_error(expectation, 'use "stop" or "continue"', key, "restart")
+        object.__setattr__(self, "on_node_failure", "stop")
 
     @property
     def perturbation(self) -> float | None:
@@ -580,21 +596,30 @@ class ComputeSettings(Settings):
 class CheckpointSettings(Settings):
     """How often a job saves a checkpoint, from which ``decentral resume`` can continue it.
 
-    Set ``every``, ``every_s`` or both. If you set neither, no checkpoints are saved. Checkpoints do not
-    change any result. They are available only in emulated time.
+    Checkpoints do not change any result, and are available only in emulated time. By default, they are
+    automatic: a job that cannot save one gives a warning and continues. If you set ``every`` or ``every_s``,
+    the job follows that schedule instead, and fails if it cannot save a checkpoint.
 
     Args:
         every: number of rounds between two checkpoints. The rounds are counted on the slowest node.
         every_s: wall-clock seconds between two checkpoints.
+        auto_every_s: wall-clock seconds between two automatic checkpoints. Expensive checkpoints are saved
+            less often. 0 turns automatic checkpoints off.
     """
 
     every: Annotated[int, Field(ge=1, examples=[20])] | None = None
     every_s: Annotated[float, Field(gt=0, le=1e9, examples=[600.0])] | None = None
+    auto_every_s: Annotated[float, Field(ge=0, le=1e9, examples=[600.0])] = 600.0
 
     @property
     def enabled(self) -> bool:
-        """Whether the job saves any checkpoints."""
+        """Whether the user has asked for checkpoints with ``every`` or ``every_s``."""
         return self.every is not None or self.every_s is not None
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether a job in emulated time saves checkpoints although the user has not asked for them."""
+        return not self.enabled and self.auto_every_s > 0
 
 
 def check_attack(attack: Component) -> Component:
@@ -778,6 +803,7 @@ class Arm(Settings):
                     expectation, "use run.test_after instead", "run.test_every_s", self.run.test_every_s
                 )
             object.__setattr__(self, "run", self.run.model_copy(update={"clock": "wall"}))
+            self.run.stop_in_wall_clock_time("run.on_node_failure")
         if self.run.clock == "wall" and self.train.device != "cpu":
             expectation = "in wall-clock time, every node trains on the CPU in its own process"
             advice = "remove train.device, or run in emulated time"

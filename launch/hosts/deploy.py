@@ -339,6 +339,9 @@ class RemoteStarter(remote.LocalStarter):
         self._connections: dict[str, remote.ProbeConnection] = {}
         """The connections to the probes that will become agents, by host name."""
 
+    def copy(self) -> RemoteStarter:
+        return RemoteStarter(self._kind, self._software)
+
     def start(self, host: Host, log: BinaryIO) -> subprocess.Popen[bytes]:
         """Start the agent, which runs the nodes of ``host``, and return its process.
 

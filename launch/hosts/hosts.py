@@ -16,6 +16,7 @@ from contextlib import suppress
 from importlib.util import find_spec
 from ipaddress import ip_address
 from itertools import islice, product
+from math import ceil
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -166,6 +167,10 @@ class HostKind:
         """
         return [*self.remote_shell(host), host.target, *command]
 
+    def allow_silence(self, timeout_s: float) -> HostKind:
+        """Return a variant whose connections survive if a host is silent for ``timeout_s`` seconds."""
+        return self
+
     def remote_shell(self, host: Host) -> Sequence[str]:
         """Return the remote shell command for ``host``, such as ssh with its options.
 
@@ -221,6 +226,14 @@ A new login can fail because it needs a second factor. A new connection is prefe
 class Ssh(HostKind):
     """The hosts of a hosts file. Commands reach them through the system's OpenSSH."""
 
+    _keepalive: Sequence[str] = ()
+    """The options that override ``_KEEPALIVE``."""
+
+    def allow_silence(self, timeout_s: float) -> Ssh:
+        variant = Ssh()
+        variant._keepalive = ("-o", f"ServerAliveCountMax={ceil(timeout_s) + 5}")
+        return variant
+
     def find_hosts(self, value: str | Path) -> Hosts:
         hosts = load_hosts(Path(value))
         if not CAN_RUN_AGENT and (local := [host.name for host in hosts.hosts if host.local]):
@@ -257,7 +270,7 @@ class Ssh(HostKind):
                 f"{SSH_VARIABLE}={override}: expected a program and its arguments, quoted as for a shell "
                 f"({error}); correct or unset it"
             ) from error
-        keepalive = _PATIENT_KEEPALIVE if patient else ()
+        keepalive = _PATIENT_KEEPALIVE if patient else self._keepalive
         ssh = shlex.join([*program, *host.ssh_options, *keepalive, *_SSH_OPTIONS, *self._login_options(host)])
         return ["sh", "-c", _CONNECT_SCRIPT.format(ssh=ssh, target=shlex.quote(host.target)), "ssh"]
 

@@ -147,13 +147,17 @@ class LocalStarter:
     def __init__(self, folders: Sequence[str] = ()) -> None:
         self._folders = folders
 
+    def copy(self) -> LocalStarter:
+        """Return an independent starter, with which another thread can start a host's agent again."""
+        return LocalStarter(self._folders)
+
     def prepare(
         self,
         hosts: Sequence[Host],
         report_progress: Callable[[str], None],
         before_copying: Callable[[], object],
-    ) -> AbstractContextManager[object]:
-        """Return a context manager that gets ``hosts`` ready for a run.
+    ) -> AbstractContextManager[Mapping[str, Any]]:
+        """Return a context manager that gets ``hosts`` ready for a run, and yields the remote hosts' paths.
 
         Inside the block, call ``start`` at most once per host to start its agent, the process that runs the
         host's nodes. The agents are killed when the calling thread ends.
@@ -166,7 +170,7 @@ class LocalStarter:
         Raises:
             PreflightError: some hosts cannot be prepared. The message names each of them with the reason.
         """
-        return nullcontext()
+        return nullcontext({})
 
     def cancel(self) -> None:
         """Abort the preparation of the hosts, so that a running call of ``prepare`` soon raises an error.

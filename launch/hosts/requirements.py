@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 from decentral import probe
 from decentral.errors import PreflightError
 from decentral.files.atomic_write import make_write_error
-from decentral.launch.experiment.run import JobSpec
+from decentral.launch.experiment.run import JobSpec, WorldSpec
 from decentral.launch.experiment.traffic import calculate_traffic
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.placement import Placement, place_job
@@ -63,6 +63,7 @@ CHECKPOINT_MODELS = 4
 """The estimated size of a node's checkpoint in models, without the messages that the node has received."""
 UNKNOWN_TRAFFIC_MODELS = 2
 """The number of models that a node is assumed to receive per round if its traffic cannot be calculated."""
+_CHECKPOINT_MARGIN_BYTES = 32 << 20
 DESCRIPTORS_PER_NODE = 3
 OTHER_OPEN_FILES = 64
 """The number of files that a process needs apart from the logs and connections of the nodes."""
@@ -93,6 +94,12 @@ def estimate_disk_bytes(job: JobSpec, nodes: int) -> int:
         received = UNKNOWN_TRAFFIC_MODELS if traffic is None else traffic.models
         models += (NUM_KEPT + 1) * (CHECKPOINT_MODELS + received)
     return int(nodes * (lines * BYTES_PER_LOG_LINE + models * FLOAT_BYTES * job.world.outline.entries))
+
+
+def estimate_checkpoint_space(world: WorldSpec) -> int:
+    """Estimate the free bytes that an automatic checkpoint needs to leave room for the job's results."""
+    models = CHECKPOINT_MODELS + UNKNOWN_TRAFFIC_MODELS + 2
+    return _CHECKPOINT_MARGIN_BYTES + world.participants * models * FLOAT_BYTES * world.outline.entries
 
 
 def check_local_resources(

@@ -61,6 +61,10 @@ RULES = (
          lambda job: job.arm.algorithm.name == "gossip" and job.arm.algorithm.settings["merge"] != "limited"),
     Rule("train", "optimizer_state", "SGD without momentum has no state",
          lambda job: job.arm.train.optimizer is None and not job.arm.train.momentum),
+    Rule("checkpoint", "auto_every_s", "checkpoint.every or checkpoint.every_s is set",
+         lambda job: job.arm.checkpoint.enabled and job.arm.checkpoint.auto_every_s),
+    Rule("run", "outage_timeout_s", 'run.on_node_failure is not "restart"',
+         lambda job: job.arm.run.on_node_failure != "restart"),
     Rule("privacy", "every samples", "privacy.measures is empty",
          lambda job: job.arm.privacy is not None and not job.arm.privacy.measures),
 )  # fmt: skip

@@ -21,7 +21,8 @@ _HINTS = {
     "SIGXCPU": "it reached the CPU time limit of ulimit -t",
     "SIGABRT": "native code aborted; see the log of its host",
 }
-_SIGKILL = 9  # Windows does not define signal.SIGKILL
+_SIGHUP = 1  # Windows does not define this signal and the next
+_SIGKILL = 9
 _WINDOWS_ENDINGS = {
     0xC000_0005: "crashed (native code accessed invalid memory)",
     0xC000_0017: "ran out of memory",
@@ -101,6 +102,11 @@ def describe_exit(status: int) -> str:
     name = signal.Signals(signum).name if known else f"signal {signum}"
     hint = _HINTS.get(name)
     return f"was killed by {name}{f' ({hint})' if hint else ''}"
+
+
+def was_killed(status: int) -> bool:
+    """Return whether an exit code or negated signal number means that the process was ended from outside."""
+    return -status in (_SIGHUP, _SIGKILL, signal.SIGTERM)
 
 
 def _increase(before: int | None, after: int | None, explained: int = 0) -> int | None:

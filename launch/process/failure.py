@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import traceback
 
-from decentral.errors import DecentralError, RunFailed, is_out_of_memory
+from decentral.errors import DecentralError, ProcessKilled, RunFailed, is_out_of_memory
 from decentral.launch.protocol import ErrorReport
 from decentral.system import read_memory_limits
 
@@ -28,6 +28,7 @@ def error_report(error: BaseException) -> ErrorReport:
     return ErrorReport(
         format_with_traceback(error),
         error.exit_code if isinstance(error, DecentralError) else RunFailed.exit_code,
+        killed=isinstance(error, ProcessKilled),
     )
 
 

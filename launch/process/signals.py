@@ -18,10 +18,15 @@ class Interruption:
     Each signal increases ``count`` and makes ``fileno()`` readable. The first signal asks for a graceful
     shutdown, and the second for an immediate one. SIGHUP never counts as a second signal, because closing a
     terminal may send it twice.
+
+    Args:
+        counts_once: whether to ignore all signals after the first. A job's process may get the same Ctrl-C
+            from the terminal and from its parent, which kills the process for an immediate shutdown.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, counts_once: bool = False) -> None:
         self.count = 0
+        self._counts_once = counts_once
         self._hung_up = False
         self._reader, self._writer = socket.socketpair()  # Windows cannot wait for a pipe
         for end in (self._reader, self._writer):
@@ -81,6 +86,8 @@ class Interruption:
             self._hung_up = True
             if self.count:
                 return
+        if self._counts_once and self.count:
+            return
         self.count += 1
         self._writer.send(b"!")
         if self._callback is not None:

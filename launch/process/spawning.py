@@ -141,7 +141,7 @@ class Parent:
     """
 
     def __init__(self) -> None:
-        self.interruption = Interruption()
+        self.interruption = Interruption(counts_once=True)
         self._inbox, self._lock = SimpleQueue[Any](), threading.RLock()
         # Move the pipes to private descriptors, so that the user's code and native libraries cannot use them.
         self._incoming, self._outgoing = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")

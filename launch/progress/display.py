@@ -295,6 +295,8 @@ class Progress:
         self.before_s = 0.0
         """Wall-clock seconds that the run took before it was resumed."""
         self.jobs: dict[tuple[str, int], JobProgress] = {}
+        self.silent_hosts: Collection[str] = ()
+        """The hosts that have missed several heartbeats, and that the launcher is still waiting for."""
         self.jobs_may_stop = False
         """Whether jobs can stop at the target, before their last round."""
         self.lengths: Mapping[str, JobLength] = {}
@@ -303,6 +305,7 @@ class Progress:
         self.brief: TerminalSummary | None = None
         """The summary of the report for the terminal, once the report is written."""
         self._pace = RecentPace()
+        self._shown_notes: set[str] = set()
         self._initial_views = list(views)
         self._views = list(views)
 
@@ -466,10 +469,11 @@ class Progress:
         self.tick()  # A job in the launcher's own process reports nothing else while it evaluates.
 
     def job_moved(self, arm: str, seed: int, message: str) -> None:
-        """Record that a job's host was lost, and that the job now waits for another host."""
+        """Record that a job waits to be restarted, and show ``message``, which says why."""
         job = self.jobs[arm, seed]
         self.jobs[arm, seed] = self._create_job(arm, seed, job.nodes, job.length.rounds)
-        self._notify(f"{self.format_title(job)}: {message}; the job will continue on another host")
+        self.note(f"{self.format_title(job)}: {message}")
+        self._notify()
 
     def job_ended(self, arm: str, seed: int, state: str, message: str) -> None:
         """Record that a job has ended with a ``state`` such as ``done`` and an optional ``message``."""
@@ -488,6 +492,12 @@ class Progress:
         """Show a message to the user immediately, in every progress output."""
         for view in self._views:
             view.show_message(self, text)
+
+    def note_once(self, text: str) -> None:
+        """Show a message to the user, unless this method has shown it before."""
+        if text not in self._shown_notes:
+            self._shown_notes.add(text)
+            self.note(text)
 
     def close(self) -> None:
         """Close all progress outputs at the end of a run, and remove those added with ``add_view``.
@@ -808,7 +818,7 @@ class LiveFile(View):
             (self._folder.path / LIVE_FILE).unlink()
 
     def draw(self, progress: Progress) -> None:
-        running = [_as_json(job) for job in progress.running_jobs()]
+        running = [_as_json(job, progress.silent_hosts) for job in progress.running_jobs()]
         content = {
             "v": LIVE_VERSION,
             "written_s": progress.now(),
@@ -822,7 +832,7 @@ class LiveFile(View):
             self._folder.write_text(LIVE_FILE, json.dumps(content), synced=False)
 
 
-def _as_json(job: JobProgress) -> dict[str, Any]:
+def _as_json(job: JobProgress, silent_hosts: Collection[str]) -> dict[str, Any]:
     score = job.latest_metric()
     return {
         "arm": job.arm,
@@ -836,7 +846,7 @@ def _as_json(job: JobProgress) -> dict[str, Any]:
         "hosts": [
             {
                 "name": name,
-                "state": host.state,
+                "state": "silent" if name in silent_hosts else host.state,
                 "members": len(host.workers),
                 "alive": host.alive,
                 "nodes": job.nodes_of(name),

@@ -19,6 +19,7 @@ from decentral.errors import ConfigError, RunFailed, format_ranges
 from decentral.files.event_log import read_json, read_last_event
 from decentral.files.names import list_files
 from decentral.launch.progress.display import LIVE_FILE, LIVE_VERSION, format_duration, format_round_range
+from decentral.launch.run_folder.checkpoint_schedule import MAX_STOP_DELAY_S
 from decentral.launch.run_folder.folder import TUNING, JobFolder, resolve_run_folder
 from decentral.launch.run_folder.launcher_files import (
     LAUNCHER_LOG,
@@ -298,8 +299,11 @@ def status_lines(status: RunStatus, now_s: float | None = None) -> Iterator[str]
             and (rounds := _read_logged_rounds(status, entry))
         ):
             yield f"  reached  {entry['arm']} seed {entry['seed']}: round {format_round_range(rounds)}"
+        job = f"{entry['arm']} seed {entry['seed']}"
+        for restart in entry.get("restarts", ()):
+            cause = restart["cause"].partition("\n")[0]
+            yield f"  restart  {job}, from round {restart['rounds']} at {restart['utc']}: {cause}"
         for stall in entry.get("stalls") or ():
-            job = f"{entry['arm']} seed {entry['seed']}"
             yield f"  stalled  {job}: {stall['name']} {stall['what']} (for {stall['for_s']} s)"
 
 
@@ -348,7 +352,7 @@ def _describe_state(status: RunStatus) -> str:
             f"{launcher.pid}) is still running"
         )
     advice = f"continue it with kill -CONT {launcher.pid}"
-    if any(host.get("remote") for host in status.hosts):
+    if any(host.get("remote") for host in status.hosts) and not _restarts_all_jobs(status):
         # Remote hosts get no heartbeat from a paused launcher, so they assume that it has died.
         advice = (
             f"the other hosts abandon the run after {HEARTBEAT_TIMEOUT_S:g} s without contact; in that case, "
@@ -356,6 +360,11 @@ def _describe_state(status: RunStatus) -> str:
             f"--resume {status.name} and the same --hosts"
         )
     return f"the launcher is paused (SIGSTOP or Ctrl-Z); {advice}"
+
+
+def _restarts_all_jobs(status: RunStatus) -> bool:
+    arms = read_json(status.folder / "resolved.json").get("arms", ())
+    return bool(arms) and all(arm["run"]["on_node_failure"] == "restart" for arm in arms)
 
 
 def _live_lines(status: RunStatus, live: dict[str, Any], now_s: float) -> Iterator[str]:
@@ -524,7 +533,7 @@ class LogFollower:
 def stop_run(status: RunStatus, *, now: bool) -> RunStatus:
     """Stop a run as Ctrl-C does, wait until it has ended, and return its final status.
 
-    With ``now``, the launcher does not wait for the nodes' last log lines, as after a second Ctrl-C. If no
+    With ``now``, the launcher waits for neither checkpoints nor log lines, as after a second Ctrl-C. If no
     signal can reach the launcher, a file in the run folder asks the launcher to stop.
 
     Raises:
@@ -545,13 +554,14 @@ def stop_run(status: RunStatus, *, now: bool) -> RunStatus:
         _signal_launcher(launcher, now=now)
     else:
         write_stop_request(status.run, launcher, now=now)
-    deadline_s = time.monotonic() + STOP_TIMEOUT_S
+    timeout_s = STOP_TIMEOUT_S if now else STOP_TIMEOUT_S + MAX_STOP_DELAY_S
+    deadline_s = time.monotonic() + timeout_s
     while _is_still_working(launcher, status.run):
         if time.monotonic() > deadline_s:
             advice = f"use kill -KILL {launcher.pid}" if CAN_SEND_INTERRUPT else "use the Task Manager"
             raise RunFailed(
                 f"the launcher of {status.name} (pid {launcher.pid}) did not exit within "
-                f"{STOP_TIMEOUT_S:.0f} s; {advice} on host {launcher.host} to end it and all its processes"
+                f"{timeout_s:.0f} s; {advice} on host {launcher.host} to end it and all its processes"
             )
         time.sleep(0.05)
     return read_status(status.run)

@@ -12,7 +12,8 @@ import hashlib
 import json
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -24,7 +25,6 @@ from decentral.files.atomic_write import make_write_error, sync_path, write_atom
 from decentral.files.event_log import read_last_event
 from decentral.files.integrity import is_log_text
 from decentral.files.names import list_files
-from decentral.launch.experiment.schema import CheckpointSettings
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.node.timekeeper_protocol import Saved
 from decentral.system import retry_while_in_use
@@ -55,6 +55,8 @@ class Checkpoint:
     """The checksum and log length of each worker: the nodes, then the observer, then the timekeeper."""
     has_server: bool = False
     """Whether the job has a server, which is the worker between the nodes and the observer."""
+    extendable: bool = False
+    """Whether no node had come near the end of the job, so that a job with a later limit can start here."""
 
     def file(self, worker: int) -> Path:
         return checkpoint_file(self.job, self.number, worker)
@@ -71,7 +73,7 @@ class Checkpoint:
         Raises:
             CheckpointError: a file is missing, damaged or too short. The message names the file.
         """
-        for worker, digest, log_bytes in self.workers:
+        for worker, digest, log_bytes, _ in self.workers:
             path, log = self.file(worker), self.log(worker)
             try:
                 with path.open("rb") as file:
@@ -99,12 +101,15 @@ class Checkpoint:
         """
         return float(read_last_event(self.log(0)).get("wall_s", 0.0))
 
-    def roll_back(self) -> None:
+    def roll_back(self, *, replace_logs: bool = False) -> None:
         """Roll the job's files back to this checkpoint: truncate the logs and delete newer checkpoints.
 
         A checkpoint is valid only if the logs reach up to it. A newer checkpoint that is invalid for this
         reason would wrongly look valid once the resumed job has extended the logs. This is why newer
         checkpoints are deleted.
+
+        With ``replace_logs``, the logs become new files, which processes that have the old ones open cannot
+        change.
 
         Raises:
             PreflightError: a log cannot be changed, or a newer checkpoint cannot be deleted.
@@ -116,10 +121,11 @@ class Checkpoint:
                     retry_while_in_use(partial(shutil.rmtree, folder))
                 except OSError as error:
                     raise make_write_error(folder, error) from error
-        for worker, _, log_bytes in self.workers:
+        for worker, _, log_bytes, _ in self.workers:
             path = self.log(worker)
             try:
-                if path.exists() and path.stat().st_nlink > 1:  # hard-linked from another run folder
+                # Another run folder may have a hard link to the log.
+                if path.exists() and (replace_logs or path.stat().st_nlink > 1):
                     write_atomically(path, path.read_bytes()[:log_bytes], synced=True)
                 elif path.exists():
                     retry_while_in_use(partial(os.truncate, path, log_bytes))
@@ -145,6 +151,8 @@ def commit_checkpoint(checkpoint: Checkpoint, cost: Mapping[str, float]) -> None
     content["workers"] = [saved._asdict() for saved in checkpoint.workers]
     if checkpoint.has_server:
         content["has_server"] = True
+    if checkpoint.extendable:
+        content["extendable"] = True
     text = json.dumps({"v": FORMAT_VERSION, "digest": _digest(content), "cost": cost, **content}, indent=1)
     write_atomically(
         checkpoint_folder(checkpoint.job, checkpoint.number) / INDEX_FILE,
@@ -184,17 +192,21 @@ def list_checkpoint_numbers(job: JobFolder) -> list[int]:
     return sorted(int(path.name) for path in job.checkpoints.glob("[0-9]*") if path.name.isdecimal())
 
 
-def find_latest_checkpoint(job: JobFolder) -> tuple[Checkpoint | None, list[str]]:
+def find_latest_checkpoint(
+    job: JobFolder, *, extendable: bool = False
+) -> tuple[Checkpoint | None, list[str]]:
     """Return a job's newest valid checkpoint, or None, and the problems found in newer checkpoints.
 
     A checkpoint without an index file was still being written when the run ended. It is skipped without being
-    reported.
+    reported. With ``extendable``, only checkpoints that also suit a later limit count.
     """
     problems: list[str] = []
     for number in reversed(list_checkpoint_numbers(job)):
         if (checkpoint_folder(job, number) / INDEX_FILE).exists():
             try:
                 checkpoint = load_checkpoint(job, number)
+                if extendable and not checkpoint.extendable:
+                    continue
                 checkpoint.check()
             except CheckpointError as error:
                 problems.append(str(error))
@@ -205,6 +217,8 @@ def find_latest_checkpoint(job: JobFolder) -> tuple[Checkpoint | None, list[str]
 
 def prune_checkpoints(job: JobFolder, nodes: int, *, transferred: bool = False) -> None:
     """Delete a job's old checkpoints, keeping the last ``NUM_KEPT`` complete ones and anything newer.
+
+    The last checkpoint from which the job could train for longer is kept too.
 
     Set ``transferred`` if the checkpoints are copies from other hosts, which have not been flushed to disk
     yet. The function then first flushes the oldest checkpoint that it keeps, so that at least one checkpoint
@@ -228,30 +242,33 @@ def prune_checkpoints(job: JobFolder, nodes: int, *, transferred: bool = False) 
                 sync_path(path)
         except OSError as error:
             raise make_write_error(oldest, error, DISABLE_CHECKPOINTS_HINT) from error
+    extendable = _find_last_extendable(job, complete)
     for number in list_checkpoint_numbers(job):
-        if number < complete[-NUM_KEPT]:
-            shutil.rmtree(checkpoint_folder(job, number), ignore_errors=True)
+        if number < complete[-NUM_KEPT] and number != extendable:
+            delete_checkpoint(job, number)
 
 
-class CheckpointSchedule:
-    """Decides when a checkpoint is due: every few rounds of the slowest node, or every few wall-clock
-    seconds.
-    """
+def keep_last_checkpoint(job: JobFolder) -> None:
+    """Delete all checkpoints of a finished job but one, preferring one from which it can train for longer."""
+    numbers = list_checkpoint_numbers(job)
+    complete = [number for number in numbers if (checkpoint_folder(job, number) / INDEX_FILE).exists()]
+    kept = _find_last_extendable(job, complete) or max(complete, default=None)
+    for number in numbers:
+        if number != kept:
+            delete_checkpoint(job, number)
 
-    def __init__(self, settings: CheckpointSettings, rounds: int) -> None:
-        self._every, self._every_s = settings.every, settings.every_s
-        self._last_round = rounds
-        self._last_s: float | None = None
 
-    def due(self, rounds: int, now_s: float) -> bool:
-        """Return whether a checkpoint is due now. If it is, start the next interval."""
-        if self._last_s is None:
-            self._last_s = now_s
-        by_rounds = self._every is not None and rounds // self._every > self._last_round // self._every
-        by_time = self._every_s is not None and now_s - self._last_s >= self._every_s
-        if by_rounds or by_time:
-            self._last_round, self._last_s = rounds, now_s
-        return by_rounds or by_time
+def delete_checkpoint(job: JobFolder, number: int) -> None:
+    """Delete as much as possible of checkpoint ``number``, which need not be complete."""
+    shutil.rmtree(checkpoint_folder(job, number), ignore_errors=True)
+
+
+def _find_last_extendable(job: JobFolder, numbers: Sequence[int]) -> int | None:
+    for number in reversed(numbers):
+        with suppress(CheckpointError):
+            if load_checkpoint(job, number).extendable:
+                return number
+    return None
 
 
 def _digest(content: Mapping[str, Any]) -> str:

@@ -70,6 +70,12 @@ class JobFolder:
         """
         return self.path / ".probe"
 
+    def belongs_to(self, execution: bytes) -> bool:
+        """Return whether the launcher has written the random ID ``execution`` into the file ``probe``."""
+        with suppress(OSError):
+            return self.probe.read_bytes() == execution
+        return False
+
     @property
     def fidelity(self) -> Path:
         """The path of the file that says whether a real-time job ran fast enough for its timing to be

@@ -107,6 +107,7 @@ class Outcome:
         host_lost: whether the job failed because of its host, so that it may succeed on another host.
         checksum: the checksum of a finished job's files (see ``decentral.files.integrity``).
         training: the engine and the sizes on each host, if they depend on the host's devices.
+        restartable: whether the job failed because a host was lost or a process was killed from outside.
     """
 
     state: JobState
@@ -119,6 +120,7 @@ class Outcome:
     host_lost: bool = False
     checksum: str | None = None
     training: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    restartable: bool = False
 
 
 HostFacts: TypeAlias = Mapping[str, Mapping[str, Any]]
@@ -274,6 +276,19 @@ class Manifest:
             checksum=outcome.checksum,
         )
         self._record_training(job, outcome.training)
+
+    def record_restart(self, job: Job, cause: str, rounds: int) -> None:
+        """Record that ``job`` restarts because of ``cause``, and keeps its first ``rounds`` rounds."""
+        entry = self._content["jobs"][job.number]
+        entry["restarts"] = [
+            *entry.get("restarts", ()),
+            {"utc": _utc_now(), "cause": cause, "rounds": rounds},
+        ]
+
+    def list_finished_folders(self) -> list[JobFolder]:
+        """Return the folders of the jobs that are done."""
+        done = [entry for entry in self._content["jobs"] if entry["state"] == "done"]
+        return [JobFolder(self.folder.path / entry["folder"]) for entry in done]
 
     def record_late_files(self, job: Job, count: int) -> None:
         """Record how many of the user's files ``job`` has read while it ran."""

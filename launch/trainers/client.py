@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 
 from decentral import AnyArray, FloatArray, IntArray, aligned_zeros
-from decentral.errors import RunFailed
+from decentral.errors import ProcessKilled, RunFailed
 from decentral.files.event_log import Value
 from decentral.launch import protocol
 from decentral.launch.protocol import (
@@ -88,11 +88,11 @@ class TrainerConnection:
             reply = self._channel.receive()
         except (EOFError, ConnectionRefusedError):
             time.sleep(TERMINATION_WAIT_S)
-            raise RunFailed("the trainers of this host have ended") from None
+            raise ProcessKilled("the trainers of this host have ended") from None
         finally:
             self._is_waiting = False
         if isinstance(reply, ErrorReport):
-            raise RunFailed(reply.message)
+            raise ProcessKilled(reply.message) if reply.killed else RunFailed(reply.message)
         return reply
 
 
@@ -112,6 +112,7 @@ class RemoteLearning:
         torch_model: whether the model is a torch module.
         step_settings: the learning rate and the batch size of each node.
         statistics: the parts of a node's parameter vector that are not trained, such as running statistics.
+        resumable: whether a checkpoint can save the state of the task's learners.
     """
 
     def __init__(
@@ -125,7 +126,9 @@ class RemoteLearning:
         torch_model: bool,
         step_settings: Sequence[StepSettings] = (),
         statistics: Ranges = (),
+        resumable: bool = True,
     ) -> None:
+        self.resumable = resumable
         self.rows, self.steps, self.connection, self.torch_model = (
             sample_counts,
             steps,

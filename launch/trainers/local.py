@@ -41,6 +41,7 @@ from decentral.training.interfaces import (
     Compilable,
     Learner,
     LoadedTask,
+    Resumable,
     Scores,
     Sgd,
     batch_sizes,
@@ -98,6 +99,11 @@ class LocalLearning:
             move_to_device(moved, self.device)
             tasks[key] = moved
         return replace(self, loaded=tasks[key])
+
+    @cached_property
+    def resumable(self) -> bool:
+        """Whether a checkpoint can save the state of the task's learners."""
+        return isinstance(LocalLearning.learner(self, 0), Resumable)  # A subclass may wrap the learners.
 
     def describe_setup(self, devices: Sequence[str] = ()) -> TrainingSetup | None:
         """Return the engine and the sizes for the manifest. None if the launcher has chosen the engine.

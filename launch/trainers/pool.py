@@ -25,12 +25,12 @@ from pathlib import Path
 from selectors import EVENT_READ
 from typing import NamedTuple
 
-from decentral.errors import DecentralError, RunFailed
+from decentral.errors import DecentralError, ProcessKilled, RunFailed
 from decentral.launch import protocol
 from decentral.launch.experiment.pickling import deserialize
 from decentral.launch.experiment.run import TrainingSpec, WorldSpec
 from decentral.launch.process.event_loop import EventLoop
-from decentral.launch.process.exit_diagnosis import ExitDiagnosis
+from decentral.launch.process.exit_diagnosis import ExitDiagnosis, was_killed
 from decentral.launch.process.failure import error_report
 from decentral.launch.process.forking import Child, collect_garbage
 from decentral.launch.process.lifecycle import (
@@ -94,7 +94,7 @@ class TrainerPoolHandle:
 
     def __init__(self, private_fds: Iterable[int]) -> None:
         self._diagnosis = ExitDiagnosis()
-        self._exit_description: str | None = None
+        self._exit_error: RunFailed | None = None
         self._child = fork_or_spawn(_run_pool, _run_pool, protocol.TO_POOL, protocol.FROM_POOL, private_fds)
 
     def load(
@@ -125,6 +125,7 @@ class TrainerPoolHandle:
             torch_model=data.torch_model,
             step_settings=data.step_settings,
             statistics=data.statistics,
+            resumable=data.resumable,
         )
         return learning, data.loaded
 
@@ -134,7 +135,7 @@ class TrainerPoolHandle:
         Raises:
             DecentralError: the command failed, or the pool has died.
         """
-        if self._exit_description is None:
+        if self._exit_error is None:
             self._child.channel.send(command)
             with suppress(EOFError):
                 reply = self._child.channel.receive()
@@ -143,7 +144,7 @@ class TrainerPoolHandle:
                 error = DecentralError(reply.message)
                 error.exit_code = reply.exit_code
                 raise error
-        raise RunFailed(self._exit_description or self._reap())
+        raise self._exit_error or self._reap()
 
     def remove_job(self, job: int) -> None:
         """Tell the pool of training processes to release everything that belongs to ``job``."""
@@ -159,12 +160,12 @@ class TrainerPoolHandle:
             return []
         return [pool_pid, *map(int, trainers.split())]
 
-    def poll_exit(self) -> str | None:
+    def poll_exit(self) -> RunFailed | None:
         """Return how the process that manages the training processes died, or None if it is still running."""
         # The pool sends only replies and a final error, so a readable channel means that it is exiting.
-        if self._exit_description is None and wait([self._child.channel.fileno()], 0):
+        if self._exit_error is None and wait([self._child.channel.fileno()], 0):
             self._reap()
-        return self._exit_description
+        return self._exit_error
 
     def close(self) -> None:
         """Stop the training processes and the pool process that manages them.
@@ -172,21 +173,22 @@ class TrainerPoolHandle:
         The pool process is killed if it does not exit in time, for example because it is still importing
         torch.
         """
-        if self._exit_description is None:
+        if self._exit_error is None:
             # The pool then waits for its trainers, so that their CPU time is counted for this run.
             self._child.channel.finish()
             wait([self._child.channel.fileno()], POOL_EXIT_TIMEOUT_S)
             self._child.kill_and_wait()
 
-    def _reap(self) -> str:
-        """Wait for the dead pool process, and return a description of how it died."""
+    def _reap(self) -> RunFailed:
+        """Wait for the dead pool process, and return an error that says how it died."""
         last_error = ""
         with suppress(EOFError):
             while isinstance(message := self._child.channel.receive(), ErrorReport):
                 last_error = f": {message.message}"
-        description = self._diagnosis.describe(self._child.kill_and_wait())
-        self._exit_description = f"the trainer pool {description}{last_error}"
-        return self._exit_description
+        status = self._child.kill_and_wait()
+        error_type = ProcessKilled if was_killed(status) and not last_error else RunFailed
+        self._exit_error = error_type(f"the trainer pool {self._diagnosis.describe(status)}{last_error}")
+        return self._exit_error
 
 
 def _run_pool(agent: Channel[protocol.ToPool, protocol.FromPool]) -> None:
@@ -219,7 +221,7 @@ class _Job:
         survives_crash: whether the job continues if a trainer dies while working for this job.
         evaluations: the replies to recent evaluation requests, or None if the pool does not reuse replies.
         listener: the socket on which the job's nodes connect.
-        error: if not empty, all further requests of the job fail with this message.
+        error: if set, all further requests of the job fail with this error.
         places: a serial number for each node that trains several times per round. It selects the node's
             trainer.
     """
@@ -231,7 +233,7 @@ class _Job:
     survives_crash: bool
     evaluations: EvaluationCache[TrainerReply] | None
     listener: socket.socket | None = None
-    error: str = ""
+    error: ErrorReport | None = None
     places: dict[int, int] = field(default_factory=dict)
 
 
@@ -370,6 +372,7 @@ class TrainerPool:
             learning.torch_model,
             step_settings,
             trainer.statistics,
+            trainer.resumable,
         )
 
     def _export_learners(self, job: int) -> protocol.ExportedLearners:
@@ -456,8 +459,9 @@ class TrainerPool:
     def _dispatch(self) -> None:
         """Give the nodes' waiting requests to idle training processes. Reject the requests of failed jobs."""
         for pending in [waiting for waiting in self._waiting if waiting.job.error]:
+            assert pending.job.error is not None
             self._waiting.remove(pending)
-            pending.channel.send(ErrorReport(pending.job.error))
+            pending.channel.send(pending.job.error)
         for trainer in self._trainers:
             if not trainer.work and (work := self._take_requests(trainer)):
                 trainer.work = work
@@ -552,15 +556,17 @@ class TrainerPool:
     def _handle_trainer_exit(self, trainer: _TrainerProcess) -> None:
         """Replace a training process that has died, and retry or reject the requests that it was handling."""
         self._trainers.remove(trainer)
-        message = f"trainer {trainer.child.pid} {self._diagnosis.describe(self._events.reap(trainer.child))}"
+        status = self._events.reap(trainer.child)
+        message = f"trainer {trainer.child.pid} {self._diagnosis.describe(status)}"
         print(message, file=sys.stderr, flush=True)
+        error = ErrorReport(message, killed=was_killed(status))
         for job in self._jobs.values():
             was_affected = any(pending.job is job for pending in trainer.work)
             if (was_affected and not job.survives_crash) or not job.trainer.resumable:
-                job.error = message
+                job.error = error
         for pending in reversed(trainer.work):
             if pending.is_retry:
-                pending.channel.send(ErrorReport(message))
+                pending.channel.send(error)
             elif pending.request.job in self._jobs:
                 self._waiting.appendleft(pending._replace(batch_key=None, is_retry=True))
         self._start_trainer(trainer.device)

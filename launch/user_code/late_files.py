@@ -28,7 +28,7 @@ from decentral.launch.user_code.needed_code import (
     select_files,
 )
 
-_FOLDER = "reads"
+READS_FOLDER = "reads"
 
 
 class LateFile(NamedTuple):
@@ -104,7 +104,7 @@ class ReadRecorder:
     def _write(self) -> None:
         for job in self._jobs:
             if lines := self._lines[self._written.get(job, 0) :]:
-                path = job / _FOLDER / f"{self._name}.txt"
+                path = job / READS_FOLDER / f"{self._name}.txt"
                 try:
                     path.parent.mkdir(parents=True, exist_ok=True)
                     with path.open("ab") as file:
@@ -117,7 +117,7 @@ class ReadRecorder:
 def read_late_files(job: Path) -> set[LateFile]:
     """Return the late files of the job in the folder ``job``. A damaged list counts as a changed file."""
     files = set[LateFile]()
-    for path in (job / _FOLDER).glob("*.txt"):
+    for path in (job / READS_FOLDER).glob("*.txt"):
         try:
             files.update(LateFile(*json.loads(line)) for line in path.read_bytes().splitlines())
         except (OSError, ValueError, TypeError):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from decentral.errors import Deadlock, StalledError
+from decentral.errors import Deadlock, ProcessKilled, StalledError
 from decentral.launch import protocol
 from decentral.launch.process.failure import format_with_traceback
 from decentral.launch.process.lifecycle import ProgressTable, release_free_memory
@@ -28,7 +28,9 @@ class ProgressReporter:
         progress_table: the shared memory from which the parent reads the finished rounds.
     """
 
-    def __init__(self, send: Callable[[protocol.Evaluated], None], progress_table: ProgressTable) -> None:
+    def __init__(
+        self, send: Callable[[protocol.Evaluated | protocol.Note], None], progress_table: ProgressTable
+    ) -> None:
         self._send, self._progress_table = send, progress_table
 
     def progress(self, node: int, round_: int, train_loss: float | None) -> None:
@@ -38,6 +40,10 @@ class ProgressReporter:
     def evaluated(self, node: int, round_: int, scores: Scores, time_s: float, kind: str) -> None:
         """Send the metrics of an evaluation to the parent."""
         self._send(protocol.Evaluated(node, round_, dict(scores), time_s, kind))
+
+    def note_once(self, text: str) -> None:
+        """Send a message for the user to the parent."""
+        self._send(protocol.Note(text))
 
 
 class AgentChannel(ProgressReporter):
@@ -75,8 +81,14 @@ class AgentChannel(ProgressReporter):
 
     def report_failure(self, error: BaseException) -> None:
         """Report the exception that ends this worker."""
-        timed_out, deadlock = isinstance(error, StalledError), isinstance(error, Deadlock)
-        self.send(protocol.Failed(self._worker, format_with_traceback(error), timed_out, deadlock))
+        failure = protocol.Failed(
+            self._worker,
+            format_with_traceback(error),
+            timed_out=isinstance(error, StalledError),
+            deadlock=isinstance(error, Deadlock),
+            killed=isinstance(error, ProcessKilled),
+        )
+        self.send(failure)
 
     def receive(self, *, wait: bool = False) -> ToWorker | None:
         """Return the next command from the parent process (the agent).

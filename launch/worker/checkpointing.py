@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from io import BytesIO
+from math import inf
 from pathlib import Path
 
 import numpy as np
@@ -12,11 +13,18 @@ from decentral import NS_PER_S, FloatArray
 from decentral.checkpoint.file_format import decode, write_checkpoint_file
 from decentral.checkpoint.replay_log import Checkpointable
 from decentral.clock.timekeeper import Timekeeper
+from decentral.errors import Interrupted, PreflightError
 from decentral.files.atomic_write import make_write_error, sync_path, write_atomically
-from decentral.launch.run_folder.checkpoints import Checkpoint, checkpoint_file, commit_checkpoint
+from decentral.launch.process.failure import summarize_error
+from decentral.launch.run_folder.checkpoints import (
+    Checkpoint,
+    checkpoint_file,
+    commit_checkpoint,
+    delete_checkpoint,
+)
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.worker.workload import Workload
-from decentral.node.timekeeper_protocol import Saved
+from decentral.node.timekeeper_protocol import NotSaved, Saved
 
 
 class WorkerSaver:
@@ -63,13 +71,29 @@ class WorkerSaver:
         except OSError as error:
             raise make_write_error(self._log, error) from error
         states = {name: part.state() for name, part in self._parts.items()}
+        rounds = None
         if "memory" in states:  # a resumed node replays its current round and logs that round's events again
             log_bytes = states["memory"]["state"]["node_log"]["log_bytes"]
-        return Saved(
-            self._worker,
-            write_checkpoint_file(checkpoint_file(self._job, number, self._worker), states),
-            log_bytes,
-        )
+            rounds = states["memory"]["state"]["node"]["_round"]
+        digest = write_checkpoint_file(checkpoint_file(self._job, number, self._worker), states)
+        return Saved(self._worker, digest, log_bytes, rounds)
+
+    def save_if_possible(self, number: int) -> Saved | NotSaved:
+        """Write the worker's file for the automatic checkpoint ``number``, or return why that has failed."""
+        try:
+            return self(number)
+        except Interrupted:
+            raise
+        except Exception as error:  # The state may hold any value of the user's.
+            delete_checkpoint(self._job, number)
+            return NotSaved(self._worker, describe_save_error(error))
+
+
+def describe_save_error(error: Exception) -> str:
+    """Return why an automatic checkpoint has failed, without paths, so that all jobs give the same text."""
+    if isinstance(error.__cause__, OSError):
+        return f"they cannot be written ({error.__cause__.strerror})"
+    return summarize_error(error)
 
 
 class CheckpointCommitter:
@@ -86,34 +110,67 @@ class CheckpointCommitter:
 
     Attributes:
         number: the number of the next checkpoint.
+        is_automatic: whether the job continues if a checkpoint fails.
     """
 
     def __init__(
         self, job: JobFolder, workload: Workload, timekeeper: Timekeeper, resumed: int | None
     ) -> None:
         self.number = 1 + (resumed or 0)
+        self.is_automatic = workload.world.checkpoint.is_automatic
         self._job = job
         self._timekeeper = timekeeper
+        self._max_rounds = workload.run.max_rounds or inf
+        self._evaluated = set(range(workload.world.nodes)) - workload.world.adversaries
         self._nominal_ns = workload.world.compute.nominal_ns  # stored, because a new measurement would differ
         self._has_server = workload.world.server is not None
         self._save = WorkerSaver(job, workload.n + 1, job.network, resumed, timekeeper=timekeeper)
 
-    def complete(self, others: Sequence[Saved], rounds: int, **cost: float) -> None:
+    @property
+    def is_possible(self) -> bool:
+        """Whether the job can still be saved. The observer ends once all evaluated nodes have finished."""
+        return not all(map(self._timekeeper.has_left, self._evaluated))
+
+    def complete(self, others: Sequence[Saved | NotSaved], rounds: int, **cost: float) -> str | None:
         """Save the state of the emulated clock and network, and mark the checkpoint as complete.
 
         Args:
             others: describes the checkpoint's other files, such as those of the nodes. These files must
                 already be written.
-            rounds: the number of rounds that all nodes have finished.
+            rounds: the number of rounds that all nodes had finished when the checkpoint was requested.
             cost: the wall-clock seconds that each phase of the checkpoint took.
+
+        Returns:
+            The reason why an automatic checkpoint was given up, or None if the checkpoint is complete.
         """
-        workers = (*sorted(others), self._save(self.number))
-        time_s = self._timekeeper.now_ns / NS_PER_S
+        number = self.number
+        self.number += 1  # Hosts may have copied parts of a failed checkpoint, so its number is used up.
+        reason = next((each.reason for each in sorted(others) if isinstance(each, NotSaved)), None)
+        if reason is None:
+            try:
+                self._commit(number, [each for each in others if isinstance(each, Saved)], rounds, cost)
+            except PreflightError as error:
+                if not self.is_automatic:
+                    raise
+                reason = describe_save_error(error)
+        if reason is not None:
+            delete_checkpoint(self._job, number)
+        return reason
+
+    def _commit(self, number: int, others: Sequence[Saved], rounds: int, cost: Mapping[str, float]) -> None:
+        node_rounds = [saved.rounds for saved in others if saved.rounds is not None]
         checkpoint = Checkpoint(
-            self._job, self.number, time_s, rounds, self._nominal_ns, workers, self._has_server
+            self._job,
+            number,
+            time_s=self._timekeeper.now_ns / NS_PER_S,
+            rounds=min(node_rounds) if self.is_automatic else rounds,
+            nominal_ns=self._nominal_ns,
+            workers=(*sorted(others), self._save(number)),
+            has_server=self._has_server,
+            # In its last round, a node already acts differently.
+            extendable=max(node_rounds) + 1 < self._max_rounds and self._timekeeper.is_before_limit,
         )
         commit_checkpoint(checkpoint, cost)
-        self.number += 1
 
 
 def save_model(path: Path, x: FloatArray) -> None:

@@ -5,28 +5,28 @@ from __future__ import annotations
 import gc
 import platform
 import secrets
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Protocol
 
 from decentral import NS_PER_S
-from decentral.checkpoint.replay_log import ReplayLog
 from decentral.clock.inline_scheduler import InlineClient, Scheduler
-from decentral.clock.timekeeper import Timekeeper
 from decentral.errors import Interrupted, PreflightError
 from decentral.files.event_log import FileRecorder, Recorder
 from decentral.launch.hosts.requirements import OTHER_OPEN_FILES
 from decentral.launch.process.failure import summarize_error
 from decentral.launch.process.signals import Interruption
-from decentral.launch.run_folder.checkpoints import Checkpoint, CheckpointSchedule, prune_checkpoints
+from decentral.launch.run_folder.checkpoints import Checkpoint, prune_checkpoints
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.run_folder.lost_nodes import MIN_NODES, LostNode
 from decentral.launch.trainers.inline_batching import BatchedLearning, prepare_inline_training
 from decentral.launch.trainers.local import LocalLearning
-from decentral.launch.worker.checkpointing import CheckpointCommitter, WorkerSaver, save_model
+from decentral.launch.worker.checkpoint_guard import install_guard
+from decentral.launch.worker.checkpointing import save_model
+from decentral.launch.worker.inline_checkpoints import InlineCheckpoints
 from decentral.launch.worker.workload import (
     Emulation,
     Participant,
@@ -36,78 +36,14 @@ from decentral.launch.worker.workload import (
 )
 from decentral.messages import JOB_ID_BYTES
 from decentral.node.log import Listener
-from decentral.node.observer import Observer
 from decentral.system import max_open_files
 
 
-class InlineCheckpoints:
-    """Writes the checkpoints of a job whose nodes all run in one process.
+class JobListener(Listener, Protocol):
+    """Receives the progress of a job's nodes, and the job's messages for the user."""
 
-    Args:
-        resumed: the checkpoint to resume from, or None. The constructor restores the next two objects from
-            it.
-        timekeeper: advances the emulated time and network.
-        observer: evaluates the average of the nodes' models.
-        participants: the job's list of nodes. The caller may fill the list later.
-        on_checkpoint: called after each complete checkpoint.
-    """
-
-    def __init__(
-        self,
-        folder: JobFolder,
-        *,
-        resumed: Checkpoint | None,
-        workload: Workload,
-        timekeeper: Timekeeper,
-        observer: Observer,
-        participants: Sequence[Participant],
-        on_checkpoint: Callable[[], None],
-    ) -> None:
-        self._folder, self._participants, self._on_checkpoint = folder, participants, on_checkpoint
-        self._log_path = partial(workload.log_path, folder)
-        self._resumed = None if resumed is None else resumed.number
-        self._rounds = 0 if resumed is None else resumed.rounds
-        self._schedule = CheckpointSchedule(workload.world.checkpoint, self._rounds)
-        self._committer = CheckpointCommitter(folder, workload, timekeeper, self._resumed)
-        self._savers = [WorkerSaver(folder, workload.n, folder.metrics, self._resumed, observer=observer)]
-        self._due = False
-        self._ahead = 0  # The nodes with lower numbers have finished more than ``_rounds`` rounds.
-
-    def add_node(self, node: int, client: InlineClient) -> ReplayLog:
-        """Include ``node`` in future checkpoints, and return a wrapper of ``client`` for the node to use.
-
-        ``client`` is the node's connection to the emulated network. The wrapper records what the node
-        receives, so that the node can replay its unfinished round after a resume. In a resumed job, this
-        method also restores ``client`` and the recorded messages from the checkpoint.
-        """
-        folder, replay_log = self._folder, ReplayLog(node, client)
-        log = self._log_path(node)
-        self._savers.append(WorkerSaver(folder, node, log, self._resumed, client=client, memory=replay_log))
-        return replay_log
-
-    def is_due(self) -> bool:
-        """Return whether a checkpoint is due.
-
-        Once one is due, the result stays True until ``save`` is called.
-        """
-        # A resumed node does not know its round until it has started to run, so never lower the count.
-        participants = self._participants
-        while participants[self._ahead].node.finished > self._rounds:
-            self._ahead += 1
-            if self._ahead == len(participants):
-                self._ahead, self._rounds = 0, min(participant.node.finished for participant in participants)
-        self._due = self._due or self._schedule.due(self._rounds, time.monotonic())
-        return self._due
-
-    def save(self) -> None:
-        """Save a checkpoint of the job: its nodes, its emulated time and network, and its evaluation state.
-
-        Raises:
-            PreflightError: the checkpoint cannot be written.
-        """
-        self._due = False
-        self._committer.complete([save(self._committer.number) for save in self._savers], self._rounds)
-        self._on_checkpoint()
+    def note_once(self, text: str) -> None:
+        """Show ``text`` to the user, unless it has been shown before."""
 
 
 class InlineJob:
@@ -131,7 +67,7 @@ class InlineJob:
         workload: Workload,
         folder: JobFolder,
         open_log: Callable[[Path], Recorder],
-        listener: Listener,
+        listener: JobListener,
         *,
         resumed: Checkpoint | None = None,
         on_checkpoint: Callable[[], None] | None = None,
@@ -147,7 +83,7 @@ class InlineJob:
 
         Raises:
             Interrupted: a signal such as Ctrl-C arrived. The nodes take turns, and the job stops when the
-                current node's turn ends.
+                current node's turn ends. After the first signal, it may save a checkpoint before that.
             Exception: the first exception that a node raised.
         """
         workload, folder, on_checkpoint = self._workload, self._folder, self._on_checkpoint
@@ -158,7 +94,7 @@ class InlineJob:
         observer = build_observer(workload, self._metrics, resumed=resumed)
         emulation = Emulation(workload, run_id)
         checkpoints = None
-        if on_checkpoint is not None and workload.world.checkpoint.enabled:
+        if on_checkpoint is not None and workload.world.has_checkpoints:
             checkpoints = InlineCheckpoints(
                 folder,
                 resumed=self._resumed,
@@ -167,6 +103,7 @@ class InlineJob:
                 observer=observer,
                 participants=self.participants,
                 on_checkpoint=on_checkpoint,
+                notify=self._listener.note_once,
             )
 
         def on_node_failure(node: int, error: Exception, at_ns: int) -> None:
@@ -186,21 +123,24 @@ class InlineJob:
             recorder = self._open_log(workload.log_path(folder, i))
             if not resumed:
                 recorder.write("header", **workload.header(i), run=run_id.hex())
-            stages_payloads = workload.world.synchronous and checkpoints is None
-            client = InlineClient(scheduler, i, workload.batch_bytes, stages_payloads=stages_payloads)
-            participant = build_participant(
-                workload,
-                i,
-                client if checkpoints is None else checkpoints.add_node(i, client),
-                recorder=recorder,
-                listener=self._listener,
+            client = InlineClient(
+                scheduler, i, workload.batch_bytes, stages_payloads=workload.world.synchronous
             )
+            replay_log = None if checkpoints is None else checkpoints.add_node(i, client)
+            participant = build_participant(
+                workload, i, replay_log or client, recorder=recorder, listener=self._listener
+            )
+            install_guard(replay_log, workload, participant, folder)
             self.participants.append(participant)
             scheduler.add(i, participant.run)
         if resumed:
             scheduler.advance()
+
+        def on_signal() -> None:
+            scheduler.interrupt(save=interruption.count == 1)
+
         try:
-            with interruption.on_signal(scheduler.interrupt), _rare_full_collections(workload.n):
+            with interruption.on_signal(on_signal), _rare_full_collections(workload.n):
                 scheduler.run()
             for i, survivor in self._survivors.items():
                 if on_checkpoint is not None and workload.run.save_models and not survivor.is_server:
@@ -256,7 +196,7 @@ def create_inline_job(
     learning: LocalLearning,
     folder: JobFolder,
     *,
-    listener: Listener,
+    listener: JobListener,
     logs: ExitStack,
     resumed: Checkpoint | None = None,
     on_checkpoint: Callable[[], None] | None = None,

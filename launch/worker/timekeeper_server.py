@@ -21,7 +21,7 @@ from decentral.clock.real_network_links import RealNetworkTimekeeper
 from decentral.clock.timekeeper import Timekeeper
 from decentral.codec import encode
 from decentral.errors import Deadlock, PreflightError, RunFailed, WireError
-from decentral.launch.protocol import CheckpointMessage, NodeLostAt, NodesLost, ToWorker
+from decentral.launch.protocol import CheckpointMessage, CheckpointSkipped, NodeLostAt, NodesLost, ToWorker
 from decentral.launch.worker.agent_channel import AgentChannel
 from decentral.launch.worker.checkpointing import CheckpointCommitter
 from decentral.node import timekeeper_protocol
@@ -38,6 +38,7 @@ from decentral.transport.sockets import BACKLOG, READABLE, TIMEKEEPER, ipc_addre
 _MAX_QUEUED_MESSAGES = 1000
 _ROUTING_BYTES = 4
 _ONLY_FROM_NODES = (AdvanceRequest, timekeeper_protocol.Leave, timekeeper_protocol.ScoreReport)
+_SAVE_REPLIES = (timekeeper_protocol.Saved, timekeeper_protocol.NotSaved)
 _DEADLOCK_GRACE_MS = 5_000
 _START_DELAY_NS = NS_PER_S // 2
 """The delay between the last node's arrival and the common start, so that all nodes learn the start time."""
@@ -75,6 +76,8 @@ class TimekeeperServer:
         """The pending checkpoint request: the rounds that all nodes had finished, and the time of the
         request.
         """
+        self._unrecorded: set[int] | None = None
+        """The nodes that are not ready for the pending checkpoint, or None if they have not been asked."""
         self._tcp: TcpListener | None = None
         self._context = zmq.Context(io_threads=1)
         self._socket = self._context.socket(zmq.ROUTER)
@@ -162,7 +165,7 @@ class TimekeeperServer:
             if checkpoints is not None and agent is not None:
                 if len(self._present) <= self._n:
                     continue  # after a resume, a reply could be due to a worker that cannot receive it yet
-                if self._checkpoint_request is not None and timekeeper.staying:
+                if self._prepare_checkpoint(checkpoints):
                     if not timekeeper.all_requested:
                         continue  # time is paused until all nodes have reported their next action
                     self._save_all(checkpoints, poller, agent)
@@ -198,6 +201,8 @@ class TimekeeperServer:
             self._present.add(message.worker)
             if isinstance(timekeeper, RealNetworkTimekeeper):
                 timekeeper.hosts[message.worker] = message.host
+        elif isinstance(message, timekeeper_protocol.Recording) and self._unrecorded is not None:
+            self._unrecorded.discard(message.worker)
         elif isinstance(message, timekeeper_protocol.ClockRequest):
             self._send(message.node, timekeeper_protocol.ClockReply(message.node, time.monotonic_ns()))
         elif isinstance(message, timekeeper_protocol.TrafficReport) and isinstance(
@@ -211,6 +216,16 @@ class TimekeeperServer:
             for begin in timekeeper.begin(_START_DELAY_NS):
                 self._send(begin.node, begin)
 
+    def _prepare_checkpoint(self, checkpoints: CheckpointCommitter) -> bool:
+        """Have the nodes record their rounds if a checkpoint is requested. Return whether all are ready."""
+        if self._checkpoint_request is None or not checkpoints.is_possible:
+            return False
+        if self._unrecorded is None and checkpoints.is_automatic:
+            self._unrecorded = set(range(self._n))
+            for node in range(self._n):
+                self._send(node, timekeeper_protocol.Record())
+        return not self._unrecorded
+
     def _save_all(self, checkpoints: CheckpointCommitter, poller: zmq.Poller, agent: AgentChannel) -> None:
         """Make a checkpoint: pause the job's processes, have them save their state, and resume them.
 
@@ -220,6 +235,7 @@ class TimekeeperServer:
         """
         assert self._checkpoint_request is not None
         (rounds, requested_s), self._checkpoint_request = self._checkpoint_request, None
+        self._unrecorded = None
         workers, paused_at_s = range(self._n + 1), time.monotonic()
         paused = self._collect_replies(
             {worker: timekeeper_protocol.Pause() for worker in workers}, timekeeper_protocol.Paused, poller
@@ -231,18 +247,21 @@ class TimekeeperServer:
         save_commands = {
             worker: timekeeper_protocol.Save(checkpoints.number, expected[worker]) for worker in workers
         }
-        saved = self._collect_replies(save_commands, timekeeper_protocol.Saved, poller) if paused else []
+        saved = self._collect_replies(save_commands, _SAVE_REPLIES, poller) if paused else []
         if saved:
             cost = {"waited_s": paused_at_s - requested_s, "still_s": time.monotonic() - paused_at_s}
-            checkpoints.complete(saved, rounds, **cost)
-            agent.send(CheckpointMessage(rounds))
+            number = checkpoints.number
+            if (reason := checkpoints.complete(saved, rounds, **cost)) is None:
+                agent.send(CheckpointMessage(rounds, time.monotonic() - paused_at_s))
+            else:
+                agent.send(CheckpointSkipped(number, reason))
         for worker in workers:
             self._send(worker, timekeeper_protocol.Resume())
 
     def _collect_replies(
         self,
         commands: Mapping[int, timekeeper_protocol.CheckpointCommand],
-        reply_type: type[timekeeper_protocol.WorkerReport],
+        reply_type: type | tuple[type, ...],
         poller: zmq.Poller,
     ) -> list[Any]:
         """Send a command to each of several processes, and return one reply of type ``reply_type`` from each.
@@ -252,7 +271,7 @@ class TimekeeperServer:
         """
         for worker, command in commands.items():
             self._send(worker, command)
-        replies: list[timekeeper_protocol.WorkerReport] = []
+        replies: list[Any] = []
         while len(replies) < len(commands):
             if set(dict(poller.poll())) != {self._socket}:
                 return []

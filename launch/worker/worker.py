@@ -26,7 +26,7 @@ from typing import NoReturn
 import msgpack
 
 from decentral.checkpoint.replay_log import Checkpointable, ReplayLog
-from decentral.errors import Interrupted, PreflightError
+from decentral.errors import Interrupted, PreflightError, RunFailed
 from decentral.files.event_log import FileRecorder, refusal_fields
 from decentral.launch.process.lifecycle import (
     ProgressTable,
@@ -42,13 +42,14 @@ from decentral.launch.run_folder.folder import JobFolder, address_table_path
 from decentral.launch.trainers.local import LocalLearning
 from decentral.launch.user_code.late_files import ReadRecorder
 from decentral.launch.worker.agent_channel import AgentChannel
+from decentral.launch.worker.checkpoint_guard import install_guard
 from decentral.launch.worker.checkpointing import CheckpointCommitter, WorkerSaver, save_model
 from decentral.launch.worker.inline_job import create_inline_job
 from decentral.launch.worker.timekeeper_server import TimekeeperServer
 from decentral.launch.worker.workload import Emulation, Workload, build_observer, build_participant
 from decentral.messages import OBSERVER_KINDS, payload_limit
 from decentral.node.observer import Observer
-from decentral.node.timekeeper_protocol import NodeFailed
+from decentral.node.timekeeper_protocol import NodeFailed, NotSaved, Saved
 from decentral.transport.channels import Channel
 from decentral.transport.encryption import AUTH_THREAD_PREFIX, Endpoint, ListenAddress, PeerAddresses
 from decentral.transport.real_network import RealNetworkClient
@@ -74,6 +75,7 @@ class WorkerProcess:
         core: the core to which the process is pinned, or None for any core.
         use_switch: whether the workers on this host send their messages through one forwarding process.
         memory: the shared memory through which nodes pass message contents, or None if they use sockets.
+        is_folder_shared: whether this is a remote host that writes directly into the launcher's job folder.
     """
 
     workload: Workload
@@ -87,6 +89,7 @@ class WorkerProcess:
     core: int | None = None
     use_switch: bool = False
     memory: PayloadMemory | None = None
+    is_folder_shared: bool = False
 
     def main(self, channel: Channel[ToWorker, FromWorker]) -> NoReturn:
         """Wait for the parent process's start command, run this worker, and exit the process."""
@@ -133,18 +136,20 @@ class WorkerProcess:
             )
         transport, client = self._open_transport(timeout_s=run.liveness_timeout_s)
         replay_log = save = None
-        if workload.world.checkpoint.enabled:
+        if workload.world.has_checkpoints:
             replay_log = ReplayLog(self.number, client)
             save = self._create_saver(log_path, client=client, memory=replay_log)
         participant = build_participant(
             workload, self.number, replay_log or client, recorder=recorder, listener=agent
         )
+        install_guard(replay_log, workload, participant, self.folder)
         agent.wait_for_start(transport.endpoint)
         client.connect(self._read_address_table())
         if save is not None:
-            client.greet(save)
+            client.greet(save, replay_log)
         try:
             participant.run()
+            self._check_not_replaced()
             if run.save_models and not participant.is_server:
                 save_model(self.folder.model(self.number), participant.model)
         except BaseException as error:
@@ -163,12 +168,13 @@ class WorkerProcess:
         """Run the whole job, with all its nodes, in this process."""
         assert isinstance(self.workload.learning, LocalLearning)
         agent.inline = True
+        self._check_not_replaced()
         resumed = (
             None
             if self.load_command.resume is None
             else load_checkpoint(self.folder, self.load_command.resume)
         )
-        with Interruption().installed() as interruption, ExitStack() as logs:
+        with Interruption(counts_once=True).installed() as interruption, ExitStack() as logs:
             job = create_inline_job(
                 self.workload,
                 self.workload.learning,
@@ -217,11 +223,12 @@ class WorkerProcess:
         recorder = self._open_log(self.folder.network)
         emulation = Emulation(workload, self.load_command.run)
         checkpoints = None
-        if workload.world.checkpoint.enabled:
+        if workload.world.has_checkpoints:
             checkpoints = CheckpointCommitter(
                 self.folder, workload, emulation.timekeeper, self.load_command.resume
             )
-        emulation.timekeeper.payloads_staged = self.memory is not None
+        # After a resume, the messages that were waiting in send queues are not in shared memory.
+        emulation.timekeeper.payloads_staged = self.memory is not None and self.load_command.resume is None
         server = TimekeeperServer(self.sockets, self.listen, workload.n)
         agent.wait_for_start(server.endpoint)
         server.connect(self._read_address_table())
@@ -243,15 +250,34 @@ class WorkerProcess:
 
     def _open_log(self, path: Path) -> FileRecorder:
         """Open this worker's event log at ``path``. A resumed job appends to the existing log."""
+        self._check_not_replaced()
         return FileRecorder(path, resumed=self.load_command.resume is not None)
 
-    def _create_saver(self, log: Path, **parts: Checkpointable) -> WorkerSaver:
-        """Return a ``WorkerSaver``, which writes this process's state to checkpoints.
+    def _check_not_replaced(self) -> None:
+        """Raise ``RunFailed`` if the launcher has given this host up, and may have restarted the job.
+
+        Call this before opening a file in the job folder. A restart replaces the files that are already open.
+        """
+        if self.is_folder_shared and not self.folder.belongs_to(self.load_command.run):
+            raise RunFailed(f"{self.folder.path} no longer belongs to the processes on host {self.host}")
+
+    def _create_saver(self, log: Path, **parts: Checkpointable) -> Callable[[int], Saved | NotSaved]:
+        """Return a function that writes this process's state to the checkpoint with a given number.
 
         The keyword arguments are the objects whose state is saved. In a resumed job, these objects are first
         restored from the checkpoint.
         """
-        return WorkerSaver(self.folder, self.number, log, self.load_command.resume, **parts)
+        saver = WorkerSaver(self.folder, self.number, log, self.load_command.resume, **parts)
+
+        def save(number: int) -> Saved | NotSaved:
+            self._check_not_replaced()
+            return (
+                saver.save_if_possible(number)
+                if self.workload.world.checkpoint.is_automatic
+                else saver(number)
+            )
+
+        return save
 
     def _open_transport(self, timeout_s: float | None) -> tuple[ZmqTransport, ZmqClient]:
         """Create this process's two communication objects, and return them.

@@ -86,8 +86,10 @@ NOT_GENERATED = {
     "needs an input file": "topology:edges data.partition:file network:file network:kollaps mobility:trace "
     "timeline.path timeline.time_factor",
     "needs a dataset with client IDs": "data.partition:by_group",
-    "depends on wall-clock time": "network:real run.clock run.liveness_timeout_s checkpoint.every_s",
-    "needs a failure": "run.on_node_failure run.failure_deadline_s data.partition.max_retries",
+    "depends on wall-clock time": "network:real run.clock run.liveness_timeout_s checkpoint.every_s "
+    "checkpoint.auto_every_s",
+    "needs a failure": "run.on_node_failure run.outage_timeout_s run.failure_deadline_s "
+    "data.partition.max_retries",
     "is meant for GPUs": "train.device train.together evaluate.batch",
     "is fixed by the comparisons": "checkpoint.every run.save_models",
     "is compared with a full job in test_stop_at_target.py": "run.stop_at_target",

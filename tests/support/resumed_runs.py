@@ -15,10 +15,11 @@ from decentral.launch.experiment.schema import Arm
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.process.signals import Interruption
 from decentral.launch.run_folder import checkpoints
+from decentral.launch.run_folder.checkpoint_schedule import CheckpointSchedule
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.run_folder.manifest import Job
 from decentral.launch.worker import inline_job
-from decentral.launch.worker.inline_job import InlineCheckpoints
+from decentral.launch.worker.inline_checkpoints import InlineCheckpoints
 from tests.support.asynchronous_arms import assert_messages_conserved
 from tests.support.harness import SilentDisplay, events
 from tests.support.scripted_nodes import RandomOrderScheduler
@@ -65,7 +66,7 @@ def run_or_resume(
     if checkpoint is not None:
         checkpoint.roll_back()
     with monkeypatch.context() as patched, Interruption().installed() as interruption:
-        patched.setattr(checkpoints.CheckpointSchedule, "due", due)
+        patched.setattr(CheckpointSchedule, "due", due)
         patched.setattr(InlineCheckpoints, "save", save_and_kill)
         with closing(InlineExecutor()) as executor, suppress(Killed):
             outcome = executor.run(

@@ -114,6 +114,7 @@ def test_stop_uses_the_file_where_no_signal_can_be_sent(
 ) -> None:
     monkeypatch.setattr(watch, "CAN_SEND_INTERRUPT", False)
     monkeypatch.setattr(watch, "STOP_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(watch, "MAX_STOP_DELAY_S", 0.0)
     run = detached_run(tmp_path / "run", Launcher.current(), None, "tuning")
     with Interruption().installed() as interruption:
         with pytest.raises(RunFailed, match="did not exit within 0 s; use the Task Manager"):

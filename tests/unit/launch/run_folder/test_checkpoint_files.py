@@ -21,10 +21,10 @@ from decentral.checkpoint.file_format import decode, encode, write_checkpoint_fi
 from decentral.clock.timekeeper import LogicalProcess
 from decentral.errors import CheckpointError, PreflightError
 from decentral.launch.experiment.schema import CheckpointSettings
+from decentral.launch.run_folder.checkpoint_schedule import CheckpointSchedule
 from decentral.launch.run_folder.checkpoints import (
     INDEX_FILE,
     Checkpoint,
-    CheckpointSchedule,
     checkpoint_file,
     checkpoint_folder,
     commit_checkpoint,

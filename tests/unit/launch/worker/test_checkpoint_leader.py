@@ -59,6 +59,8 @@ class Checkpoints:
     """A fake checkpoint store that records the completed checkpoints."""
 
     number = 4
+    is_possible = True
+    is_automatic = False
 
     def __init__(self) -> None:
         self.made: list[tuple[list[Saved], int]] = []
@@ -144,7 +146,8 @@ def test_checkpoint_pauses_saves_and_resumes_all_workers(harness: ServerHarness)
     assert harness.receive_all() == [Resume()] * 3
     [(saved, rounds)] = harness.checkpoints.made
     assert (sorted(saved), rounds) == ([Saved(worker, "00", 5) for worker in WORKERS], 12)
-    assert FROM_WORKER.decode(harness.launcher.recv(99)) == CheckpointMessage(12)
+    report = FROM_WORKER.decode(harness.launcher.recv(99))
+    assert report == CheckpointMessage(12, cost_s=pytest.approx(0, abs=LONG_S))
 
 
 @pytest.mark.parametrize("paused", [False, True])

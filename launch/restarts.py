@@ -1,0 +1,63 @@
+"""Decide whether a failed job is restarted, and limit the attempts that make no progress."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from decentral.launch.run_folder.checkpoints import find_latest_checkpoint
+from decentral.launch.run_folder.manifest import Job, Outcome
+
+MAX_RESTARTS = 5
+"""How often a job is restarted without reaching a newer checkpoint."""
+_INTERVAL_DIVISOR = 4
+"""After each restart that has saved nothing, automatic checkpoints become this many times as frequent."""
+
+
+@dataclass
+class RestartHistory:
+    """The failures of one job since it has last reached a newer checkpoint.
+
+    Attributes:
+        causes: the cause of each of these failures.
+        rounds: the rounds that the job's latest checkpoint contains.
+        time_s: the emulated time of that checkpoint.
+        has_moved: whether the job has had its single retry on another host.
+    """
+
+    causes: list[str] = field(default_factory=list)
+    rounds: int = 0
+    time_s: float = 0.0
+    has_moved: bool = False
+
+    def record_failure(self, job: Job, outcome: Outcome) -> bool:
+        """Record that ``job`` has failed with ``outcome``, and return whether it should run again."""
+        is_restartable = outcome.restartable and job.arm.run.on_node_failure == "restart"
+        # Move a job only once otherwise, so that a job that crashes its host does not crash them all.
+        if not is_restartable and (self.has_moved or not outcome.host_lost):
+            self.causes.clear()
+            return False
+        self.has_moved |= not is_restartable
+        checkpoint, _ = find_latest_checkpoint(job.folder)
+        self.rounds = 0 if checkpoint is None else checkpoint.rounds
+        if checkpoint is not None and checkpoint.time_s > self.time_s:
+            self.time_s = checkpoint.time_s
+            self.causes.clear()
+        self.causes.append(outcome.cause or "the cause is unknown")
+        return len(self.causes) <= MAX_RESTARTS
+
+    def explain(self, outcome: Outcome) -> Outcome:
+        """Return the final ``outcome`` of a job, with the first cause of its failed attempts in front."""
+        if len(self.causes) < 2:
+            return outcome
+        first, *later = self.causes
+        if len(later) < MAX_RESTARTS:
+            return replace(outcome, cause=f"{first}\nThe job could not be restarted: {later[-1]}")
+        summary = f"The job was restarted {len(later)} times without reaching a new checkpoint"
+        return replace(outcome, cause=f"{first}\n{summary}. The last failure was: {later[-1]}")
+
+    def adapt(self, job: Job) -> Job:
+        """Return ``job`` with earlier checkpoints, so that it progresses even if failures are frequent."""
+        settings = job.arm.checkpoint
+        interval_s = settings.auto_every_s / _INTERVAL_DIVISOR ** (len(self.causes) - 1)
+        settings = settings.model_copy(update={"auto_every_s": interval_s})
+        return replace(job, spec=replace(job.spec, world=replace(job.spec.world, checkpoint=settings)))

@@ -1,0 +1,114 @@
+"""Decide whether an automatic checkpoint can save a node, so that it resumes correctly and harms nothing."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import traceback
+from contextlib import suppress
+from operator import attrgetter
+from types import FrameType
+
+import numpy as np
+
+from decentral.checkpoint.hidden_state import HiddenStateWatch
+from decentral.checkpoint.replay_log import ReplayLog
+from decentral.launch.hosts.requirements import estimate_checkpoint_space
+from decentral.launch.run_folder.folder import JobFolder
+from decentral.launch.worker.workload import Participant, Workload
+from decentral.node.node import Node
+from decentral.system import collect_local_facts
+
+DISK_IS_SHORT = "the disk has too little free space"
+_SPARE_MODELS = 16
+"""A node copies its state only if the free memory could hold this many of its models."""
+_LARGE_MODEL_BYTES = 1 << 20
+_NODE_ROOTS = {
+    "the attack": "_communicator._combine_models",
+    "the rule of node.serve": "_requests.rule",
+    "the function of node.answer_pings": "_requests.make_ping_answer",
+    "the function of node.every": "_timer._make_message",
+    "the fragment map": "_model.fragment_map",
+    "a call of node.hand_over": "_serves_model",
+}
+"""The attributes of a node that the user's code sets and that checkpoints do not save."""
+
+
+def is_disk_short(folder: JobFolder, needed_bytes: int) -> bool:
+    """Return whether the disk of ``folder`` is known to have fewer than ``needed_bytes`` free."""
+    with suppress(OSError):
+        return shutil.disk_usage(folder.path).free < needed_bytes
+    return False
+
+
+def install_guard(
+    replay_log: ReplayLog | None, workload: Workload, participant: Participant, folder: JobFolder
+) -> None:
+    """If checkpoints are automatic, make ``replay_log`` record only on request and if that is safe."""
+    if replay_log is not None and workload.world.checkpoint.is_automatic:
+        replay_log.guard = _Guard(workload, participant, folder)
+
+
+class _Guard:
+    """Finds the reasons not to save ``participant`` automatically."""
+
+    def __init__(self, workload: Workload, participant: Participant, folder: JobFolder) -> None:
+        self._workload = workload
+        self._participant = participant
+        self._folder = folder
+        self._is_custom = not type(participant.algorithm).__module__.startswith("decentral.nodes.")
+        self._has_started = False
+        self._watch: HiddenStateWatch | None = None
+        world = workload.world
+        has_custom_attack = world.attack is not None and ":" in world.attack.attack.name
+        if self._is_custom or world.mix is not None or has_custom_attack:
+            node = participant.node
+            self._own_attributes = {*vars(node), "age", "peers", "_kept_defaults"}
+            self._watch = HiddenStateWatch(
+                roots=self._list_roots,
+                saved=lambda: (node, node.x, node.whole, node.inqueue, node.outqueue, node.traffic),
+                kept=node.keep(),
+            )
+
+    def start(self) -> None:
+        """Remember the state of the user's code before the first round."""
+        if self._watch is not None and not self._has_started:
+            self._watch.start(self._list_frames())
+        self._has_started = True
+
+    def _list_frames(self) -> list[FrameType]:
+        """Return the frames of a custom algorithm that is asking for a round, innermost first."""
+        if not self._is_custom:
+            return []
+        stack = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+        codes = [frame.f_code for frame in stack]
+        if Node.rounds.__code__ not in codes:  # The node has finished its rounds.
+            return []
+        return stack[codes.index(Node.rounds.__code__) + 1 : codes.index(Participant.run.__code__)]
+
+    def _list_roots(self) -> dict[str, object]:
+        """Return the objects through which the user's code can keep state, apart from its own variables."""
+        node = self._participant.node
+        roots: dict[str, object] = {"the algorithm": self._participant.algorithm}
+        for name, path in _NODE_ROOTS.items():
+            with suppress(AttributeError):
+                roots[name] = attrgetter(path)(node)
+        if "peers" in vars(node) and not np.array_equal(node.peers, node.partners(None)):
+            roots["node.peers"] = node.peers
+        added = {name: value for name, value in vars(node).items() if name not in self._own_attributes}
+        return roots | {f"node.{name}": value for name, value in added.items()}
+
+    def find_obstacle(self) -> str | None:
+        """Return why the node's state cannot be saved now, or None if it can."""
+        if not self._workload.learning.resumable:
+            return "the task's learner lacks the methods state() and restore(state)"
+        if self._watch is not None and (state := self._watch.find(self._list_frames())) is not None:
+            return f"a resumed job would lose state that is not in node.keep: {state} (docs/own-algorithm.md)"
+        if is_disk_short(self._folder, estimate_checkpoint_space(self._workload.world)):
+            return DISK_IS_SHORT
+        model_bytes = self._participant.node.whole.nbytes
+        if model_bytes > _LARGE_MODEL_BYTES:
+            free_bytes = collect_local_facts(self._folder.path)["memory_available"]
+            if free_bytes < _SPARE_MODELS * model_bytes:
+                return "the machine has too little free memory"
+        return None
