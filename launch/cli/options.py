@@ -169,7 +169,7 @@ def _declare_run_options(
 
 
 # The options of ``run`` and their rules, by parameter name. A resumed run keeps its original settings, so
-# ``--resume`` excludes the options that the run folder stores.
+# ``--resume`` excludes the options that the run folder stores. ``--set`` can raise its limits.
 RUN_OPTIONS = dict(signature(_declare_run_options, eval_str=True).parameters)
 OPTION_RULES: dict[str, OptionRule] = {
     name: [*getattr(each.annotation, "__metadata__", ()), OptionRule()][0]
@@ -177,7 +177,7 @@ OPTION_RULES: dict[str, OptionRule] = {
 }
 REPEATED_ON_RESUME = [name for name, rule in OPTION_RULES.items() if rule.repeat_on_resume]
 OPTION_RULES["resume"] = OptionRule(
-    excludes=[name for name in OPTION_RULES if name not in ("out", *REPEATED_ON_RESUME)]
+    excludes=[name for name in OPTION_RULES if name not in ("out", "overrides", *REPEATED_ON_RESUME)]
 )
 OPTION_RULES["write_network"] = OptionRule(needs=HOST_OPTIONS)
 

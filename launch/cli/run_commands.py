@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -79,9 +79,17 @@ def resume(
     context: typer.Context,
     run: RequiredRunArgument,
     out: OutOption = RUNS,
+    overrides: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="KEY=VALUE",
+            help="Train for longer in a new run folder, with a higher run.max_rounds or run.time_limit_s.",
+        ),
+    ] = None,
     **_: Any,
 ) -> None:
-    """Resume a run that was interrupted, was killed or failed."""
+    """Resume a run that was interrupted, was killed or failed, or train a run for longer."""
     _resume(context.params, run, load_chosen_hosts(context))
 
 
@@ -91,6 +99,11 @@ def _resume(params: Mapping[str, Any], run: Path, hosts: Hosts | None) -> None:
     from decentral.launch.session import resume_run
 
     folder = resolve_run_folder(run, Path(params["out"]))
+    if params["overrides"]:
+        from decentral.launch.extend import extend_run
+
+        launch(params, partial(extend_run, folder, params["overrides"]), hosts, Path())
+        return
     launch(params, partial(resume_run, folder), hosts, Path(), folder.absolute())
 
 

@@ -371,7 +371,7 @@ class TestCommandLine:
 
     @pytest.mark.parametrize(
         "arguments",
-        [["default"], ["--set", "nodes=8"], ["--seeds", "3"], ["--dry-run"]],
+        [["default"], ["--seeds", "3"], ["--dry-run"]],
     )
     def test_resume_rejects_options_that_change_the_experiment(
         self, arguments: list[str], interrupted_run: Path

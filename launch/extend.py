@@ -1,0 +1,165 @@
+"""Train a run for longer: continue its jobs from their checkpoints in a new run folder."""
+
+from __future__ import annotations
+
+import shutil
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from decentral.errors import ConfigError, format_problem
+from decentral.files.atomic_write import make_write_error
+from decentral.launch.experiment.document import validate_table
+from decentral.launch.experiment.schema import Experiment, RunSettings, split_sweep_keys
+from decentral.launch.jobs import check_same_data, prepare_resume
+from decentral.launch.plan.engine_choice import checkpoint_mismatch
+from decentral.launch.plan.executor_choice import adapt_executor
+from decentral.launch.plan.study import build_study
+from decentral.launch.progress.display import Progress
+from decentral.launch.progress.watch import read_status
+from decentral.launch.run_folder.checkpoints import Checkpoint, checkpoint_folder, find_latest_checkpoint
+from decentral.launch.run_folder.folder import TUNING, JobFolder, RunFolder
+from decentral.launch.run_folder.manifest import Job
+from decentral.launch.session import (
+    Extension,
+    RunOptions,
+    create_jobs,
+    describe_code_changes,
+    raise_if_running,
+    read_job_states,
+    reload_experiment,
+    run_experiment,
+)
+from decentral.launch.user_code.late_files import READS_FOLDER
+
+_LIMITS = ("run.max_rounds", "run.time_limit_s")
+
+
+def extend_run(run: Path, overrides: Sequence[str], options: RunOptions, display: Progress) -> Path:
+    """Run the jobs of the run folder ``run`` up to later limits in a new folder beside it, and return that.
+
+    ``overrides`` holds the new limits as texts such as ``run.max_rounds=600``. ``run`` is not changed.
+
+    Raises:
+        ConfigError: an override is not a later limit, or ``run`` cannot be resumed.
+        PreflightError, RunFailed, Interrupted: as in ``run_experiment``.
+    """
+    limits = _parse_limits(overrides)
+    status = read_status(run)
+    raise_if_running(status)
+    if status.folder.name == TUNING:
+        raise ConfigError(f"{status.name} has not finished its tuning; resume it without --set first")
+    original = status.folder.resolve()
+    experiment, warnings = reload_experiment(original)
+    if problems := list(_find_limit_problems(experiment, limits)):
+        raise ConfigError(problems)
+    states = read_job_states(experiment, status)
+    arms = [arm.model_copy(update={"run": arm.run.model_copy(update=limits)}) for arm in experiment.arms]
+    study = build_study(experiment.model_copy(update={"arms": tuple(arms), "tune": None}))
+    study = replace(study, jobs=[spec for spec in study.jobs if (spec.arm.name, spec.seed) in states])
+    entries = status.manifest["jobs"]
+    check_same_data(create_jobs(study.jobs, arms, RunFolder(original)), entries, display)
+    for warning in [*warnings, *describe_code_changes(status.manifest)]:
+        display.note(f"WARNING: {warning}")
+    if (original / TUNING).is_dir():
+        display.note("NOTE: the hyperparameters stay those that the tuning chose for the earlier limit")
+    executor, _ = adapt_executor(status.manifest["executor"], options.hosts, resumes_checkpoints=True)
+    earlier_overrides = status.manifest.get("overrides") or ()
+    continue_job = partial(_continue_job, original, entries, "time_limit_s" in limits, display)
+    options = replace(
+        options,
+        out=original.parent,
+        executor=executor,
+        reuse=False,
+        overrides=(*earlier_overrides, *(word for text in overrides for word in ("--set", text))),
+        extends=Extension(original, continue_job),
+    )
+    display.note(f"the longer run gets a new folder, and {original} keeps the earlier results")
+    return run_experiment(study, options, display)
+
+
+def _parse_limits(overrides: Sequence[str]) -> dict[str, Any]:
+    """Return the values in ``overrides`` by their key within the table ``run``."""
+    limits = {}
+    for override in overrides:
+        key, _, text = (part.strip() for part in override.partition("="))
+        if key not in _LIMITS:
+            problem = f"a resumed run can change only {' and '.join(_LIMITS)}"
+            raise ConfigError(f"--set {key}: {problem}; start a new run to change other settings")
+        try:
+            limits[key.removeprefix("run.")] = tomllib.loads(f"value = {text}")["value"]
+        except tomllib.TOMLDecodeError:
+            raise ConfigError(format_problem(key, text, "is not a number", f"write {key}=600")) from None
+    settings, problems = validate_table(RunSettings, limits)
+    if settings is None:
+        raise ConfigError([f"run.{problem}" for problem in problems])
+    return {name: getattr(settings, name) for name in limits}
+
+
+def _find_limit_problems(experiment: Experiment, limits: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a problem for each of the ``limits`` that does not make the jobs of ``experiment`` longer."""
+    swept = {key for line in experiment.sweep for key in split_sweep_keys(line)}
+    for name, limit in limits.items():
+        key = f"run.{name}"
+        earlier = [getattr(arm.run, name) for arm in experiment.arms]
+        if key in swept:
+            yield format_problem(key, limit, "the run sweeps this key", "start a new run")
+        elif None in earlier:
+            (other,) = set(_LIMITS) - {key}
+            arm = experiment.arms[earlier.index(None)]
+            yield format_problem(key, limit, f'arm "{arm.name}" has no such limit', f"raise {other} instead")
+        elif limit < max(earlier) or limit == min(earlier):
+            problem = f"the run already has the limit {max(earlier):g}"
+            yield format_problem(key, limit, problem, "give a higher value, or resume without --set")
+
+
+def _continue_job(
+    original: Path,
+    entries: Sequence[Mapping[str, Any]],
+    has_new_time_limit: bool,
+    display: Progress,
+    job: Job,
+) -> Job:
+    """Give ``job`` the last checkpoint of its counterpart in the run folder ``original``, if one suits it."""
+    entry = entries[job.number]
+    checkpoint, problems = find_latest_checkpoint(JobFolder(original / entry["folder"]), extendable=True)
+    for problem in problems:
+        display.note(f"{job.spec.name}: skipping a damaged checkpoint: {problem}")
+    if checkpoint is None:
+        reason = "it has no checkpoint from before its last round"
+    elif has_new_time_limit and job.spec.world.timeline is not None:
+        reason = "its changing network or nodes depend on the time limit"
+    elif (mismatch := checkpoint_mismatch(job.spec, checkpoint)) is not None:
+        reason = f"its checkpoint does not fit: {mismatch}"
+    else:
+        _copy_checkpoint(checkpoint, job.folder)
+        is_reusable = _has_same_software(job.identity, entry.get("identity"))
+        return prepare_resume(job, job.identity if is_reusable else None, display)
+    display.note(f"{job.spec.name} starts again from round 0, because {reason}")
+    return job
+
+
+def _has_same_software(identity: str | None, earlier: str | None) -> bool:
+    """Return whether two identities of jobs differ at most in their second hash, that of the settings."""
+    if identity is None or earlier is None:
+        return False
+    code, _, *rest = identity.split("-")
+    earlier_code, _, *earlier_rest = earlier.split("-")
+    return code == earlier_code and rest == earlier_rest
+
+
+def _copy_checkpoint(checkpoint: Checkpoint, target: JobFolder) -> None:
+    """Copy ``checkpoint`` to the job folder ``target``, with the logs and the lists of late files."""
+    source = checkpoint.job
+    paths = [*checkpoint_folder(source, checkpoint.number).iterdir(), *(source.path / READS_FOLDER).glob("*")]
+    paths += [checkpoint.log(saved.worker) for saved in checkpoint.workers]
+    for path in paths:
+        copy = target.path / path.relative_to(source.path)
+        try:
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(path, copy)
+        except OSError as error:
+            raise make_write_error(copy, error) from error
