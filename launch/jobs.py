@@ -66,6 +66,8 @@ class JobScheduler:
         self._lengths = {name: _describe_length(spec) for name, spec in specs.items()}
         self._start_times_s: dict[int, float] = {}
         self._restarts = defaultdict[int, RestartHistory](RestartHistory)
+        self._host_returns = 0
+        """The executor's ``host_returns`` when waiting jobs were last started."""
         self._space_bytes: dict[str, int] = {}
         """For each arm, the free disk space that one job needs for its results and checkpoints."""
         self._next_disk_check_s = 0.0
@@ -90,13 +92,11 @@ class JobScheduler:
             display.announce_jobs([(job.arm.name, job.seed) for job in self._jobs], sizes, rounds)
         try:
             while (self._waiting and not interruption.count) or running:
-                while self._waiting and len(running) < self._max_concurrent and not interruption.count:
-                    if not self._executor.is_nonblocking:
-                        self._update_manifest(force=True)
-                    self._free_disk_space()
-                    self._start_job(self._waiting.popleft(), interruption)
-                ended = self._executor.wait_for_job(display, interruption, self._use_waiting_time)
-                self._finish_job(*ended, may_retry=not interruption.count)
+                self._start_waiting_jobs(interruption)
+                if running:  # A restart may have failed before the executor got the job.
+                    on_wait = partial(self._use_waiting_time, interruption)
+                    ended = self._executor.wait_for_job(display, interruption, on_wait)
+                    self._finish_job(*ended, may_retry=not interruption.count)
             self._update_manifest(force=True)
         finally:
             self._executor.begin_shutdown()
@@ -112,9 +112,20 @@ class JobScheduler:
             outcome, distrust=tuple(f"{job.spec.name}: {reason}" for job, reason in self._untrusted_jobs)
         )
 
-    def _use_waiting_time(self) -> None:
+    def _start_waiting_jobs(self, interruption: Interruption) -> None:
+        """Start as many of the waiting jobs as fit on the hosts."""
+        self._host_returns = self._executor.host_returns
+        while self._waiting and len(self._start_times_s) < self._max_concurrent and not interruption.count:
+            if not self._executor.is_nonblocking:
+                self._update_manifest(force=True)
+            self._free_disk_space()
+            self._start_job(self._waiting.popleft(), interruption)
+
+    def _use_waiting_time(self, interruption: Interruption) -> None:
         self._update_manifest()
         self._free_disk_space()
+        if self._executor.host_returns > self._host_returns:
+            self._start_waiting_jobs(interruption)
 
     def _free_disk_space(self) -> None:
         """Delete the checkpoints of the run's finished jobs if the other jobs may need the space."""

@@ -139,6 +139,7 @@ class RecoveringExecutor(ClusterExecutor):
         for name, reconnection in self._missing_hosts.items():
             if (returned := reconnection.take()) is not None:
                 self._connections[name] = returned
+                self.host_returns += 1
                 if name in self._whole_job_hosts:
                     self._eligible_hosts[name] = returned.facts
                 display.note(f"host {name} is connected again")
