@@ -58,6 +58,22 @@ from decentral.transport.sockets import NODE_KINDS, ZmqClient, ZmqTransport
 
 
 @dataclass(frozen=True)
+class _GuardedFolder(JobFolder):
+    """A job folder that calls ``check`` before it returns the path of a model or of the checkpoints."""
+
+    check: Callable[[], None]
+
+    def model(self, node: int) -> Path:
+        self.check()
+        return super().model(node)
+
+    @property
+    def checkpoints(self) -> Path:
+        self.check()
+        return super().checkpoints
+
+
+@dataclass(frozen=True)
 class WorkerProcess:
     """The settings and main function of one of a job's processes (a worker).
 
@@ -178,7 +194,7 @@ class WorkerProcess:
             job = create_inline_job(
                 self.workload,
                 self.workload.learning,
-                self.folder,
+                self._guarded_folder,
                 listener=agent,
                 logs=logs,
                 resumed=resumed,
@@ -225,7 +241,7 @@ class WorkerProcess:
         checkpoints = None
         if workload.world.has_checkpoints:
             checkpoints = CheckpointCommitter(
-                self.folder, workload, emulation.timekeeper, self.load_command.resume
+                self._guarded_folder, workload, emulation.timekeeper, self.load_command.resume
             )
         # After a resume, the messages that were waiting in send queues are not in shared memory.
         emulation.timekeeper.payloads_staged = self.memory is not None and self.load_command.resume is None
@@ -260,6 +276,11 @@ class WorkerProcess:
         """
         if self.is_folder_shared and not self.folder.belongs_to(self.load_command.run):
             raise RunFailed(f"{self.folder.path} no longer belongs to the processes on host {self.host}")
+
+    @property
+    def _guarded_folder(self) -> JobFolder:
+        """The job folder, with the check of ``_check_not_replaced`` for its models and checkpoints."""
+        return _GuardedFolder(self.folder.path, self._check_not_replaced)
 
     def _create_saver(self, log: Path, **parts: Checkpointable) -> Callable[[int], Saved | NotSaved]:
         """Return a function that writes this process's state to the checkpoint with a given number.
