@@ -4,8 +4,9 @@
 #   sbatch -N 3 launch/cluster.sbatch [EXPERIMENT] [options of launch/run_cluster.sh]
 #
 # Options for sbatch go before the script's name and override the lines below. DECENTRAL_DATA, if set, is
-# passed on. The run folder is results/runs/ in the checkout; --out names another place. After a time limit or
-# scancel, `sbatch ... launch/cluster.sbatch --resume RUN` continues the run.
+# passed on. The run folder is results/runs/ in the checkout; --out names another place. Before the time limit, the
+# run saves a checkpoint, and this script requeues itself to continue it. After scancel or a failure,
+# `sbatch ... launch/cluster.sbatch --resume RUN` continues the run.
 #
 # With --array=1-10 or --array=0-9, and -N 1, each of ten array tasks runs a tenth of the jobs. The same command without
 # --array and with --reuse then writes the full report. To repeat the failed tasks 3 and 7 alone, give the size of
@@ -22,8 +23,9 @@
 #SBATCH --mem=0
 # Keep the allocation if a host fails, so that its jobs can continue on the other hosts.
 #SBATCH --no-kill
-# Stop the run a minute before the time limit, so that the logs, checkpoints and report are complete.
-#SBATCH --signal=B:TERM@60
+# Stop the run four minutes before the time limit: three for the checkpoint, and one for the report.
+#SBATCH --signal=B:USR1@240
+#SBATCH --requeue
 # If your site requires these options, remove one # or give them on the command line:
 ##SBATCH --partition=NAME
 ##SBATCH --account=NAME
@@ -66,16 +68,75 @@ if [[ -n ${SLURM_ARRAY_TASK_ID:-} ]]; then
     part=(--part "$index/$parts" --no-report)
 fi
 
+job=${SLURM_JOB_ID:-}
+if [[ -n ${SLURM_ARRAY_JOB_ID:-} ]]; then
+    job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID # the ID of one task is also the ID of the whole array
+fi
+
+# The run writes to this file whether it has made progress, and the arguments that resume it.
+export DECENTRAL_RESUME_FILE=$PWD/.decentral-$job.resume
+read_resume_file() {
+    local word
+    arguments=()
+    {
+        IFS= read -r -d '' progress
+        while IFS= read -r -d '' word; do
+            arguments+=("$word")
+        done
+    } <"$DECENTRAL_RESUME_FILE"
+}
+
+if ((${SLURM_RESTART_COUNT:-0} > 0)) && [[ -f $DECENTRAL_RESUME_FILE ]]; then
+    read_resume_file
+else
+    rm -f -- "$DECENTRAL_RESUME_FILE"
+    arguments=("$@" ${part[@]+"${part[@]}"} --slurm)
+fi
+
 # Start the run in the background, because bash delays traps until a foreground command has ended. A signal
 # interrupts `wait`, so wait in a loop. A signal that arrives before the run has a pid is forwarded afterwards.
-run='' signaled=''
-trap 'signaled=yes; [[ -z $run ]] || kill -TERM "$run" 2>/dev/null || true' TERM INT
-"${program[@]}" "$@" ${part[@]+"${part[@]}"} --slurm &
+run=''
+canceled=''
+near_limit=''
+checkpoint_deadline=''
+stop_run() { [[ -z $run ]] || kill -TERM "$run" 2>/dev/null || true; }
+trap 'canceled=yes; stop_run' TERM INT
+trap 'near_limit=yes; checkpoint_deadline=$((SECONDS + 180)); stop_run' USR1
+"${program[@]}" "${arguments[@]}" &
 run=$!
-[[ -z $signaled ]] || kill -TERM "$run" 2>/dev/null || true
+[[ -z $canceled$near_limit ]] || stop_run
 while kill -0 "$run" 2>/dev/null; do
-    wait "$run" || true
+    if [[ -z $checkpoint_deadline ]]; then
+        wait "$run" || true
+    elif ((SECONDS < checkpoint_deadline)); then
+        sleep 0.2 || true
+    else
+        checkpoint_deadline=''
+        stop_run # a second signal stops the run without the checkpoint
+    fi
 done
 code=0
 wait "$run" || code=$?
+
+# Keep the file: if the signal was a preemption, Slurm requeues this script by itself.
+[[ -z $canceled ]] || exit "$code"
+
+# A run that was stopped exits with code 5, or with 143 if it was still loading.
+if [[ -n $near_limit ]] && ((code == 5 || code == 143)); then
+    progress=''
+    if ((code == 5)) && [[ -f $DECENTRAL_RESUME_FILE ]]; then
+        read_resume_file
+    fi
+    if [[ -z $progress ]]; then
+        problem='the run has saved no new work before the time limit, so it needs a longer --time'
+    elif scontrol requeue "$job"; then
+        echo 'cluster.sbatch: the time limit is near, so the run is requeued and will continue.' >&2
+        exit "$code"
+    else
+        problem='Slurm refuses to requeue the run'
+    fi
+    echo "cluster.sbatch: $problem. To continue, add your options for sbatch to this command:" >&2
+    echo "sbatch launch/cluster.sbatch$(printf ' %q' "${arguments[@]}")" >&2
+fi
+rm -f -- "$DECENTRAL_RESUME_FILE"
 exit "$code"

@@ -39,6 +39,9 @@ if TYPE_CHECKING:
     from decentral.launch.progress.display import Progress
     from decentral.launch.session import RunOptions
 
+RESUME_FILE_VARIABLE = "DECENTRAL_RESUME_FILE"
+"""The environment variable in which ``launch/cluster.sbatch`` names its ``ResumeFile``."""
+
 
 @ignore_output_errors()
 @detachable
@@ -128,6 +131,7 @@ def launch(
             with the command that resumes the run.
     """
     from decentral.launch.progress.display import make_display
+    from decentral.launch.run_folder.launcher_files import top_level_folder
     from decentral.launch.session import RunOptions
 
     if params["track"] is not None:
@@ -137,6 +141,13 @@ def launch(
     unchanged = {field.name: params[field.name] for field in fields(RunOptions) if field.name in params}
     converted = {"out": Path(params["out"]), "hosts": hosts, "report": not params["no_report"]}
     arguments: dict[str, Any] = {**unchanged, **converted, "overrides": _list_overrides(params)}
+    resume_file = None
+    if path := os.environ.pop(RESUME_FILE_VARIABLE, None):
+        from decentral.launch.cli.requeue import ResumeFile
+
+        repeated = ["--out", os.path.abspath(params["out"]), *_arguments_to_repeat(params)]
+        resume_file = ResumeFile(Path(path), repeated, run)
+        arguments.setdefault("on_start", resume_file.record_start)
     options = RunOptions(command=("decentral", *sys.argv[1:]), **arguments)
     display = make_display(sys.stderr)
 
@@ -155,6 +166,8 @@ def launch(
             show(run)
         elif not isinstance(error, Interrupted):
             run = None  # the run could not start, so resuming it would fail too
+        if run is not None and resume_file is not None and isinstance(error, Interrupted):
+            resume_file.record_stop(top_level_folder(run))
         if run is not None and not isinstance(error, ConfigError):
             command = format_resume_command(run, _arguments_to_repeat(params))
             if command is not None:

@@ -78,7 +78,7 @@ class TestBatchScript:
         assert script.returncode == 4
         assert not (tmp_path / "x").exists()
 
-    def test_the_signal_before_the_time_limit_reaches_the_run(self, tmp_path: Path) -> None:
+    def test_sigterm_reaches_the_run(self, tmp_path: Path) -> None:
         """The script waits for the run to shut down cleanly and returns the run's exit code."""
         checkout = fake_checkout(
             tmp_path, f"exec {shlex.quote(sys.executable)} -IS -c {shlex.quote(FAKE_LAUNCHER)}"
@@ -89,6 +89,75 @@ class TestBatchScript:
         script.send_signal(signal.SIGTERM)
         out, _ = script.communicate(timeout=60)
         assert (out, script.returncode) == ("told\n", 5)
+
+    def stop_attempt(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: signal.Signals, **variables: str
+    ) -> tuple[list[str], str]:
+        """Run the script until the signal ``number``, and return the run's arguments and the errors.
+
+        The fake scontrol prints its arguments as an error.
+        """
+        folder = Path(tempfile.mkdtemp(dir=tmp_path))
+        checkout = fake_checkout(folder, f'exec {shlex.quote(sys.executable)} -IS -c "$FAKE_RUN" "$@"')
+        (folder / "scontrol").write_text('#!/bin/sh\necho scontrol "$@" >&2; exit "${REFUSES:-0}"')
+        (folder / "scontrol").chmod(0o755)
+        defaults = {"FAKE_RUN": FAKE_RUN, "SLURM_JOB_ID": "7", "VERDICT": "progress", "CODE": "5"}
+        with monkeypatch.context() as patch:
+            for name, value in (defaults | variables).items():
+                patch.setenv(name, value)
+            patch.setenv("PATH", str(folder), prepend=":")
+            script = self.submit(tmp_path, checkout, "my.toml")
+        assert script.stdout is not None
+        arguments = json.loads(script.stdout.readline())
+        script.send_signal(number)
+        return arguments, script.communicate(timeout=60)[1]
+
+    def test_a_requeued_array_task_resumes_its_run(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        values = {"JOB_ID": "7", "TASK_ID": "2", "TASK_MIN": "1", "TASK_MAX": "2", "TASK_COUNT": "2"}
+        for name, value in values.items():
+            monkeypatch.setenv(f"SLURM_ARRAY_{name}", value)
+        arguments, errors = self.stop_attempt(tmp_path, monkeypatch, signal.SIGUSR1)
+        assert arguments == ["my.toml", "--part", "2/2", "--no-report", "--slurm"]
+        assert "scontrol requeue 7_2\n" in errors
+        arguments, _ = self.stop_attempt(
+            tmp_path, monkeypatch, signal.SIGUSR1, SLURM_RESTART_COUNT="1", CODE="0"
+        )
+        assert arguments == ["--resume", "a run"]
+        assert not list(tmp_path.glob(".decentral-*"))
+
+    @pytest.mark.parametrize(
+        ("number", "variables", "message"),
+        [
+            (signal.SIGTERM, {}, ""),
+            (signal.SIGUSR1, {"CODE": "4"}, ""),
+            (signal.SIGUSR1, {"VERDICT": ""}, "longer --time"),
+        ],
+        ids=["scancel", "failure", "no progress"],
+    )
+    def test_the_run_is_not_requeued(
+        self,
+        tmp_path: Path,
+        monkeypatch: pytest.MonkeyPatch,
+        number: signal.Signals,
+        variables: dict[str, str],
+        message: str,
+    ) -> None:
+        _, errors = self.stop_attempt(tmp_path, monkeypatch, number, **variables)
+        assert "scontrol" not in errors
+        assert message in errors
+
+    def test_the_resume_command_is_printed_if_slurm_refuses_to_requeue(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        _, errors = self.stop_attempt(tmp_path, monkeypatch, signal.SIGUSR1, REFUSES="1")
+        assert shlex.split(errors.splitlines()[-1]) == [
+            "sbatch",
+            "launch/cluster.sbatch",
+            "--resume",
+            "a run",
+        ]
 
     def test_installed_command_is_used_without_a_checkout(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -148,7 +217,7 @@ class TestBatchScript:
         """Slurm ignores ``#SBATCH`` lines that come after the first command."""
         lines = BATCH.read_text(encoding="utf-8").splitlines()
         first_command = next(n for n, line in enumerate(lines) if line and not line.startswith("#"))
-        assert "#SBATCH --signal=B:TERM@60" in lines[:first_command]
+        assert "#SBATCH --signal=B:USR1@240" in lines[:first_command]
         assert not any(line.startswith("#SBATCH") for line in lines[first_command:])
         assert os.access(BATCH, os.X_OK)
 
@@ -201,6 +270,19 @@ def end(number, frame):
     sys.exit(5)
 signal.signal(signal.SIGTERM, end)
 os.write(1, b"ready\\n")
+while True:
+    signal.pause()
+"""
+
+
+FAKE_RUN = """
+import json, os, signal, sys
+def end(number, frame):
+    with open(os.environ["DECENTRAL_RESUME_FILE"], "w") as file:
+        file.write(os.environ["VERDICT"] + "\\0--resume\\0a run\\0")
+    sys.exit(int(os.environ["CODE"]))
+signal.signal(signal.SIGTERM, end)
+os.write(1, json.dumps(sys.argv[1:]).encode() + b"\\n")
 while True:
     signal.pause()
 """
