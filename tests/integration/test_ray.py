@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -21,10 +22,16 @@ from decentral.launch.hosts.hosts import Host, Ray
 from decentral.launch.hosts.ray_channel import SOCKET_VARIABLE
 from decentral.launch.hosts.remote import spawn, terminate
 from decentral.launch.hosts.software import Software
-from tests.lab.experiments import SWEEP, endless_experiment, short_experiment
+from tests.lab.experiments import SWEEP, endless_experiment, finite_experiment, short_experiment
 from tests.lab.launching import START_TIMEOUT_S, Run, has_active_job, summarize_run
 from tests.support.fleets import clean_up_after_killed_agent
 from tests.support.folder_hosts import Lab, checkout, lab
+from tests.support.lab_faults import (
+    RECOVER_QUICKLY,
+    STOP_ON_FAILURE,
+    assert_finishes_undisturbed,
+    run_undisturbed,
+)
 from tests.support.waiting import wait_for
 
 __all__ = ["checkout", "lab"]
@@ -37,7 +44,7 @@ pytestmark = [
 NODES = 6
 GPUS = "2,3"
 EXIT_TIMEOUT_S = 15.0
-"""Agents exit when their channel closes, or at the latest after 8 s without a message."""
+"""Agents exit when their channel closes, or at the latest after ``run.outage_timeout_s``."""
 CLUSTER = """
 import json, sys
 from ray.cluster_utils import Cluster
@@ -60,8 +67,8 @@ while sum(node["Alive"] for node in ray.nodes()) > int(sys.argv[1]):
 """A script that exits once Ray has noticed which nodes were killed."""
 
 
-@pytest.fixture(scope="module")
-def raylets() -> Iterator[dict[str, int]]:
+@contextmanager
+def start_cluster() -> Iterator[dict[str, int]]:
     """Start a cluster that ``--ray auto`` finds, and yield each raylet's PID by Ray node ID.
 
     The first entry is the head node.
@@ -82,6 +89,30 @@ def raylets() -> Iterator[dict[str, int]]:
             patch.setenv("RAY_ADDRESS", address)
             yield found
             cluster.communicate()
+
+
+@pytest.fixture(scope="module")
+def raylets() -> Iterator[dict[str, int]]:
+    """A cluster that the tests share. See ``start_cluster``."""
+    with start_cluster() as found:
+        yield found
+
+
+@pytest.mark.exhaustive
+def test_spread_job_restarts_without_a_lost_ray_node(tmp_path: Path) -> None:
+    """This test has its own cluster, because the shared one has no node to spare."""
+    experiment = finite_experiment(250)
+    expected = run_undisturbed(tmp_path / "here", experiment)
+    with (
+        start_cluster() as found,
+        Run(tmp_path / "run", experiment, "--ray", "auto", *RECOVER_QUICKLY) as run,
+    ):
+        run.wait_for_checkpoints()
+        ray_node_id = kill_last_ray_node(found)
+        assert_finishes_undisturbed(run, expected)
+        assert ray_node_id[:8] in run.restarts[0]["cause"]
+        assert run.restarts[0]["rounds"] > 0
+    clean_up_after_killed_agent()
 
 
 def test_the_same_bits_as_in_one_process(raylets: dict[str, int], tmp_path: Path) -> None:
@@ -164,7 +195,7 @@ def kill_last_ray_node(raylets: dict[str, int]) -> str:
 
 
 def test_a_lost_ray_node_is_the_cause(raylets: dict[str, int], tmp_path: Path) -> None:
-    with Run(tmp_path, endless_experiment(nodes=NODES), "--ray", "auto") as run:
+    with Run(tmp_path, endless_experiment(nodes=NODES, on_node_failure="stop"), "--ray", "auto") as run:
         run.wait_for_first_round(NODES)
         ray_node_id = kill_last_ray_node(raylets)
         assert run.wait_for_exit() == 4, run.output
@@ -176,10 +207,10 @@ def test_a_lost_ray_node_is_the_cause(raylets: dict[str, int], tmp_path: Path) -
 @pytest.mark.exhaustive
 def test_jobs_of_a_lost_ray_node_move_to_other_hosts(raylets: dict[str, int], tmp_path: Path) -> None:
     """The Ray node is lost because all of its processes are killed."""
-    with Run(tmp_path / "here", SWEEP, "--executor", "inline") as inline_run:
+    with Run(tmp_path / "here", SWEEP, "--executor", "inline", *STOP_ON_FAILURE) as inline_run:
         assert inline_run.wait_for_exit(200) == 0, inline_run.output
     subprocess.run([sys.executable, "-c", WAIT_FOR_NODE_LOSS, str(len(raylets))], check=True)
-    with Run(tmp_path / "run", SWEEP, "--ray", "auto") as run:
+    with Run(tmp_path / "run", SWEEP, "--ray", "auto", *STOP_ON_FAILURE) as run:
         victims = [host["host"] for host in run.manifest["hosts"] if list(raylets)[-1][:8] in host["host"]]
         wait_for("nothing runs there", lambda: has_active_job(run, *victims), START_TIMEOUT_S)
         kill_last_ray_node(raylets)

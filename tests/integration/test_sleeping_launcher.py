@@ -1,4 +1,7 @@
-"""If the launcher is away, the run says so, blames no host, and resumes with the same results."""
+"""If the launcher is away, a run that cannot restart its jobs says so, blames no host, and can be resumed.
+
+``tests/lab/test_recovery.py`` tests the default, with which the launcher reconnects.
+"""
 
 from __future__ import annotations
 

@@ -83,6 +83,29 @@ arm = [
 ]
 """
 """A sweep of eight jobs, enough that each of three hosts gets whole jobs."""
+FIVE_ALGORITHMS = """
+[[arm]]
+name = "divshare"
+algorithm = { name = "divshare", recipients = 3 }
+[[arm]]
+name = "mosaic"
+algorithm = "mosaic"
+topology = { name = "regular", degree = 3, dynamic = true }
+[[arm]]
+name = "adpsgd"
+algorithm = "adpsgd"
+fragments = { count = 1 }
+[[arm]]
+name = "swift"
+algorithm = "swift"
+topology = { name = "regular", degree = 3 }
+fragments = { count = 1 }
+[[arm]]
+name = "epidemic"
+algorithm = "epidemic"
+topology = { name = "regular", degree = 3, dynamic = true }
+fragments = { count = 1 }
+"""
 
 
 def _format_table(keys: dict[str, Any]) -> str:
@@ -120,3 +143,9 @@ def endless_experiment(
     settings = QUADRATIC.replace("nodes = 12", f"nodes = {nodes}")
     run = {"max_rounds": rounds, "test_after": 1000, "save_models": False, **run}
     return settings + _format_table(run) + (ASYNCHRONOUS if asynchronous else SYNCHRONOUS)
+
+
+def finite_experiment(rounds: int, *, arms: str = ASYNCHRONOUS, nodes: int = 6, seeds: int = 1) -> str:
+    """Return an experiment on the quadratic task with the default settings for failures and checkpoints."""
+    settings = QUADRATIC.replace("nodes = 12", f"nodes = {nodes}\nseeds = {list(range(1, seeds + 1))}")
+    return settings + _format_table({"max_rounds": rounds, "test_after": 50}) + arms

@@ -17,6 +17,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import psutil
 
+from decentral.launch.run_folder.checkpoints import find_latest_checkpoint
 from decentral.launch.run_folder.folder import JobFolder
 from tests.lab.host import Process
 from tests.lab.lab import Lab
@@ -126,6 +127,29 @@ class Run:
         """The current contents of the run's manifest."""
         content: dict[str, Any] = json.loads((self.run_folder / "manifest.json").read_text(encoding="utf-8"))
         return content
+
+    @property
+    def restarts(self) -> list[dict[str, Any]]:
+        """The restarts of all jobs, as the manifest lists them."""
+        return [restart for job in self.manifest["jobs"] for restart in job.get("restarts", ())]
+
+    @property
+    def job_folders(self) -> list[JobFolder]:
+        """The folder of each job, in the order of the manifest."""
+        return [JobFolder(self.run_folder / job["folder"]) for job in self.manifest["jobs"]]
+
+    def wait_for(self, failure_message: str, condition: Callable[[], T | None]) -> T:
+        """Wait until ``condition`` returns a truthy value, and return it. Fail if the launcher ends first."""
+        return self._await(failure_message, condition)
+
+    def wait_for_output(self, text: str) -> None:
+        """Wait until the launcher has printed ``text``."""
+        self._await(f"{text!r} was not printed", lambda: text in self.output)
+
+    def wait_for_checkpoints(self) -> None:
+        """Wait until every job has a complete checkpoint in the run folder."""
+        folders = self.job_folders
+        self._await("no checkpoint", lambda: all(find_latest_checkpoint(job)[0] for job in folders))
 
     def wait_for_exit(self, timeout_s: float = 120.0) -> int:
         """Wait for the launcher to exit, which includes writing the report, and return its exit code."""

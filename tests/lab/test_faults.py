@@ -1,4 +1,4 @@
-"""Faults on emulated hosts: the first cause is reported quickly, and no process is left behind."""
+"""Faults that end a run on emulated hosts: the first cause is reported quickly, and no process is left."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.lab.fixtures import ORPHAN_TIMEOUT_S
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import Run, find_agent, pause_node, read_json_lines
-from tests.support.lab_faults import inject_fault, kill_node
+from tests.support.lab_faults import GRACE_S, inject_fault, kill_node
 from tests.support.tiers import mark_exhaustive
 from tests.support.waiting import wait_for
 
@@ -53,7 +53,8 @@ FAULTS: dict[str, tuple[Callable[[Lab, Run], object], str, float]] = {
 def test_first_cause_is_named(fault: str, asynchronous: bool, lab3: Lab, tmp_path: Path) -> None:
     inject, cause, within_s = FAULTS[fault]
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
-    with Run(tmp_path / "run", endless_experiment(asynchronous=asynchronous), "--hosts", hosts) as run:
+    experiment = endless_experiment(asynchronous=asynchronous, on_node_failure="stop")
+    with Run(tmp_path / "run", experiment, "--hosts", hosts) as run:
         manifest, noticed_s = inject_fault(run, lab3, fault, inject)
         assert (manifest["state"], manifest["exit_code"]) == ("failed", 4)
         assert re.search(cause, manifest["cause"], re.DOTALL), manifest["cause"]
@@ -73,11 +74,16 @@ def test_interrupted_launcher_stops_all_hosts_and_writes_report(lab3: Lab, tmp_p
         assert (run.run_folder / "report.html").exists()
 
 
+@pytest.mark.parametrize("on_node_failure", mark_exhaustive(["stop", "restart"], except_for=["restart"]))
 @pytest.mark.parametrize("cable", mark_exhaustive(["plugged in", "out"], except_for=["out"]))
-def test_killed_launcher_leaves_no_processes_on_hosts(cable: str, lab3: Lab, tmp_path: Path) -> None:
+def test_killed_launcher_leaves_no_processes_on_hosts(
+    cable: str, on_node_failure: str, lab3: Lab, tmp_path: Path
+) -> None:
     """An unplugged agent gets no notice of the launcher's death and must detect it by timeout."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
-    with Run(tmp_path / "run", endless_experiment(), "--hosts", hosts) as run:
+    grace = {"outage_timeout_s": GRACE_S} if on_node_failure == "restart" else {}
+    experiment = endless_experiment(on_node_failure=on_node_failure, **grace)
+    with Run(tmp_path / "run", experiment, "--hosts", hosts) as run:
         run.wait_for_first_round()
         if cable == "out":
             lab3.pull_cable(3)
@@ -91,7 +97,7 @@ def test_logs_are_collected_until_shortly_before_a_power_cut(lab3: Lab, tmp_path
     """The collected logs lag behind the dead host's disk by at most ``MAX_LOG_LAG_S``."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder="/srv/late")
     # Use few nodes, so that they do not all wait for a CPU.
-    with Run(tmp_path / "run", endless_experiment(nodes=4), "--hosts", hosts) as run:
+    with Run(tmp_path / "run", endless_experiment(nodes=4, on_node_failure="stop"), "--hosts", hosts) as run:
         run.wait_for_first_round(4)
         lost_nodes = run.nodes_on("h3")
         reached = {node: len(lines) + 100 for node, lines in run.node_events().items()}

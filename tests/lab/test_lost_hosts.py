@@ -11,6 +11,7 @@ from tests.lab.experiments import endless_experiment, long_experiment
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import START_TIMEOUT_S, Run, inline_results, pause_node, read_json_lines
+from tests.support.lab_faults import STOP_ON_FAILURE
 from tests.support.tiers import mark_exhaustive
 from tests.support.waiting import wait_for
 
@@ -65,9 +66,8 @@ def test_run_resumes_from_a_checkpoint_on_other_hosts(lab3: Lab, tmp_path: Path)
     """After a power cut in the second arm, two hosts resume and match an undisturbed run."""
     expected = inline_results(tmp_path / "here", long_experiment(ROUNDS))
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
-    with Run(
-        tmp_path / "run", long_experiment(ROUNDS, checkpoint_every=CHECKPOINT_EVERY), "--hosts", hosts
-    ) as run:
+    experiment = long_experiment(ROUNDS, checkpoint_every=CHECKPOINT_EVERY)
+    with Run(tmp_path / "run", experiment, "--hosts", hosts, *STOP_ON_FAILURE) as run:
         run.wait_for_first_round(arm="asynchronous")
         wait_for("no checkpoint", lambda: list(run.run_folder.glob(CHECKPOINT_GLOB)), START_TIMEOUT_S)
         with pause_node(lab3, run, 1, "asynchronous"):

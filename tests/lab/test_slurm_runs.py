@@ -7,10 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab.experiments import SWEEP, endless_experiment, short_experiment
+from tests.lab.experiments import SWEEP, endless_experiment, finite_experiment, short_experiment
 from tests.lab.fixtures import ORPHAN_TIMEOUT_S
 from tests.lab.launching import START_TIMEOUT_S, Run, has_active_job, inline_results, summarize_run
 from tests.lab.slurm import Slurm
+from tests.support.lab_faults import (
+    RECOVER_QUICKLY,
+    STOP_ON_FAILURE,
+    assert_finishes_undisturbed,
+    run_undisturbed,
+)
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
@@ -33,7 +39,7 @@ def test_power_cut_of_a_slurm_node_is_detected_quickly(
     """The launcher must detect the loss itself: srun takes 18 s, or forever without keepalives."""
     with Run(
         tmp_path / "run",
-        endless_experiment(),
+        endless_experiment(on_node_failure="stop"),
         "--slurm",
         before=("salloc", "-N3"),
         variables=slurm3.variables,
@@ -58,12 +64,28 @@ def test_power_cut_of_a_slurm_node_is_detected_quickly(
 @pytest.mark.exhaustive
 def test_jobs_of_a_lost_slurm_node_move_to_other_hosts(slurm3: Slurm, tmp_path: Path) -> None:
     """Without ``--no-kill``, Slurm would end the allocation as soon as one node fails."""
-    with Run(tmp_path / "here", SWEEP, "--executor", "inline") as inline_run:
+    with Run(tmp_path / "here", SWEEP, "--executor", "inline", *STOP_ON_FAILURE) as inline_run:
         assert inline_run.wait_for_exit(300) == 0, inline_run.output
     before = ("salloc", "-N3", "--no-kill")
-    with Run(tmp_path / "run", SWEEP, "--slurm", before=before, variables=slurm3.variables) as run:
+    with Run(
+        tmp_path / "run", SWEEP, "--slurm", *STOP_ON_FAILURE, before=before, variables=slurm3.variables
+    ) as run:
         wait_for("nothing runs on h3", lambda: has_active_job(run, "h3"), START_TIMEOUT_S)
         slurm3.lab.power_cut(3)
         assert run.wait_for_exit(300) == 0, run.output
         assert "will continue on another host" in run.output
         assert summarize_run(run) == summarize_run(inline_run)
+
+
+@pytest.mark.exhaustive
+def test_spread_job_restarts_without_a_lost_slurm_node(slurm3: Slurm, tmp_path: Path) -> None:
+    experiment = finite_experiment(250)
+    expected = run_undisturbed(tmp_path / "here", experiment)
+    before = ("salloc", "-N3", "--no-kill")
+    options = "--slurm", *RECOVER_QUICKLY
+    with Run(tmp_path / "run", experiment, *options, before=before, variables=slurm3.variables) as run:
+        run.wait_for_checkpoints()
+        slurm3.lab.power_cut(3)
+        assert_finishes_undisturbed(run, expected)
+        assert "host h3" in run.restarts[0]["cause"]
+        assert run.restarts[0]["rounds"] > 0
