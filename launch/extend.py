@@ -20,7 +20,12 @@ from decentral.launch.plan.executor_choice import adapt_executor
 from decentral.launch.plan.study import build_study
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.watch import read_status
-from decentral.launch.run_folder.checkpoints import Checkpoint, checkpoint_folder, find_latest_checkpoint
+from decentral.launch.run_folder.checkpoints import (
+    Checkpoint,
+    checkpoint_folder,
+    find_latest_checkpoint,
+    list_checkpoint_numbers,
+)
 from decentral.launch.run_folder.folder import TUNING, JobFolder, RunFolder
 from decentral.launch.run_folder.manifest import Job
 from decentral.launch.session import (
@@ -66,7 +71,10 @@ def extend_run(run: Path, overrides: Sequence[str], options: RunOptions, display
         display.note(f"WARNING: {warning}")
     if (original / TUNING).is_dir():
         display.note("NOTE: the hyperparameters stay those that the tuning chose for the earlier limit")
-    executor, _ = adapt_executor(status.manifest["executor"], options.hosts, resumes_checkpoints=True)
+    has_checkpoints = any(list_checkpoint_numbers(JobFolder(original / entry["folder"])) for entry in entries)
+    executor, _ = adapt_executor(
+        status.manifest["executor"], options.hosts, resumes_checkpoints=has_checkpoints
+    )
     earlier_overrides = status.manifest.get("overrides") or ()
     continue_job = partial(_continue_job, original, entries, "time_limit_s" in limits, display)
     options = replace(
@@ -129,7 +137,7 @@ def _continue_job(
     for problem in problems:
         display.note(f"{job.spec.name}: skipping a damaged checkpoint: {problem}")
     if checkpoint is None:
-        reason = "it has no checkpoint from before its last round"
+        reason = "it has no checkpoint that suits a later limit"
     elif has_new_time_limit and job.spec.world.timeline is not None:
         reason = "its changing network or nodes depend on the time limit"
     elif (mismatch := checkpoint_mismatch(job.spec, checkpoint)) is not None:

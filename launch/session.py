@@ -683,7 +683,7 @@ class CheckpointHint(View):
                 f"takes about {format_duration(elapsed_s / fraction)}, and would restart from the beginning "
                 "if it were interrupted"
             )
-            advice = "add --set checkpoint.every_s=600 to save checkpoints"
+            advice = "remove checkpoint.auto_every_s = 0 to save checkpoints"
             progress.note(f"NOTE: {job.arm} seed {job.seed} {message}; {advice}")
             return
 

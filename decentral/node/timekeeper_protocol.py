@@ -294,7 +294,7 @@ class Saved(NamedTuple):
         worker: The number of the worker.
         digest: The checksum of the worker's file.
         log_bytes: The size of the worker's log at the point from which the worker would resume.
-        rounds: The number of rounds that a node had finished at that point, or None for other workers.
+        rounds: The number of rounds that a node had finished at that point. It is not stored in the index.
     """
 
     worker: int

@@ -148,7 +148,10 @@ def commit_checkpoint(checkpoint: Checkpoint, cost: Mapping[str, float]) -> None
     information.
     """
     content = {name: getattr(checkpoint, name) for name in ("number", "time_s", "rounds", "nominal_ns")}
-    content["workers"] = [saved._asdict() for saved in checkpoint.workers]
+    content["workers"] = [
+        {"worker": saved.worker, "digest": saved.digest, "log_bytes": saved.log_bytes}
+        for saved in checkpoint.workers
+    ]
     if checkpoint.has_server:
         content["has_server"] = True
     if checkpoint.extendable:

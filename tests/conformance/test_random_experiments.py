@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import shutil
 from collections import defaultdict
@@ -17,11 +18,18 @@ import pytest
 
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.executors.executor import Executor
+from decentral.launch.executors.inline import InlineExecutor
 from decentral.launch.experiment.reference import component_docs, table_docs
-from decentral.launch.experiment.schema import COMPONENT_KEYS
+from decentral.launch.experiment.run import JobSpec
+from decentral.launch.experiment.schema import COMPONENT_KEYS, Arm
 from decentral.launch.plan.idle_settings import describe_idle_settings
+from decentral.launch.process.signals import Interruption
+from decentral.launch.run_folder import checkpoints
+from decentral.launch.run_folder.checkpoint_schedule import CheckpointSchedule
+from decentral.launch.run_folder.checkpoints import Checkpoint
 from decentral.launch.run_folder.folder import JobFolder
-from tests.support.harness import run
+from decentral.launch.run_folder.manifest import Job
+from tests.support.harness import SilentDisplay, run
 from tests.support.random_experiments import EXCUSED, VALUES, Keys, build, generate
 from tests.support.resumed_runs import read_reproducible_output, run_or_resume
 
@@ -71,10 +79,11 @@ def test_the_executors_agree(seed: int, tmp_path: Path) -> None:
         assert run_keys(keys, tmp_path / "processes", processes) == run_keys(keys, tmp_path / "inline"), keys
 
 
-@pytest.mark.parametrize("seed", list_seeds(12, 270))
+@pytest.mark.parametrize("seed", list_seeds(12, 540))
 def test_a_resumed_job_agrees(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checkpoint is automatic for the even seeds."""
     keys = generate(seed)
-    study = build(keys | {"checkpoint.every": 1})
+    study = build(keys | {"checkpoint.every": 1} if seed % 2 else keys)
     assert study is not None
     arm = study.jobs[0].arm
     opportunities = run_or_resume(arm, JobFolder(tmp_path / "whole"), monkeypatch)
@@ -87,6 +96,60 @@ def test_a_resumed_job_agrees(seed: int, tmp_path: Path, monkeypatch: pytest.Mon
             pytest.skip("the job ends before its first checkpoint")
     run_or_resume(arm, resumed, monkeypatch)
     assert read_events(resumed.path) == run_keys(keys, tmp_path / "plain"), keys
+
+
+def save_all_the_time(arm: Arm, folder: Path, executor: Executor | None = None) -> list[Checkpoint]:
+    """Run ``arm`` with one automatic checkpoint after the other, and return all of them."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CheckpointSchedule, "due", lambda *_: True)
+        patch.setattr(checkpoints, "delete_checkpoint", lambda *_: None)
+        patch.setattr(os, "fsync", lambda _: None)
+        run(arm, folder, executor=executor)
+    job = JobFolder(folder)
+    return [checkpoints.load_checkpoint(job, number) for number in checkpoints.list_checkpoint_numbers(job)]
+
+
+def resume_from(checkpoint: Checkpoint, spec: JobSpec, executor: Executor) -> Events:
+    checkpoint.roll_back()
+    shutil.rmtree(checkpoint.job.path / "models")
+    with Interruption().installed() as interruption:
+        outcome = executor.run(Job(spec, checkpoint.job, checkpoint), SilentDisplay(), interruption)
+    assert outcome.state == "done", outcome.cause
+    return read_events(checkpoint.job.path)
+
+
+@pytest.mark.parametrize("seed", list_seeds(0, 108, also=(1, 6, 16, 23)))
+def test_automatic_checkpoints_of_processes_agree(seed: int, tmp_path: Path) -> None:
+    """The payloads are in shared memory when the checkpoints are made."""
+    keys = generate(seed)
+    keys |= {"run.max_rounds": 40} if "run.max_rounds" in keys else {"run.time_limit_s": 40.0}
+    study = build(keys)
+    assert study is not None
+    expected = run_keys(keys, tmp_path / "inline")
+    with closing(ClusterExecutor()) as processes:
+        saved = save_all_the_time(study.jobs[0].arm, tmp_path / "processes", processes)
+        assert read_events(tmp_path / "processes") == expected, keys
+        if not saved:
+            pytest.skip("the job ends before its first checkpoint")
+        assert resume_from(random.Random(seed).choice(saved), study.jobs[0], processes) == expected, keys
+
+
+@pytest.mark.parametrize("seed", list_seeds(14, 540))
+def test_the_last_extendable_checkpoint_suits_a_later_limit(seed: int, tmp_path: Path) -> None:
+    keys = generate(seed)
+    shorter = build(keys | ({"checkpoint.every": 1} if seed % 2 else {}))
+    later: Keys = {"run.max_rounds": keys["run.max_rounds"] + 3} if "run.max_rounds" in keys else {}
+    if "run.time_limit_s" in keys and shorter is not None and shorter.jobs[0].world.timeline is None:
+        later["run.time_limit_s"] = 12.0
+    longer = build(keys | later)
+    assert shorter is not None
+    assert longer is not None
+    saved = [each for each in save_all_the_time(shorter.jobs[0].arm, tmp_path / "job") if each.extendable]
+    if not saved or not later:
+        pytest.skip("the job would start again")
+    with closing(InlineExecutor()) as executor:
+        extended = resume_from(saved[-1], longer.jobs[0], executor)
+    assert extended == run_keys(keys | later, tmp_path / "plain"), keys
 
 
 def read_history(events: Events, before_s: float) -> dict[tuple[str, str], list[Any]]:

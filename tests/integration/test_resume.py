@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 
-from decentral.launch.executors import cluster, job_loop
+from decentral.launch.executors import cluster
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.remote import LocalStarter
@@ -93,7 +93,7 @@ def run_and_kill_worker(
         os.kill(rng.choice(workers).pid, signal.SIGKILL)
 
     with monkeypatch.context() as patched, Interruption().installed() as interruption:
-        patched.setattr(job_loop, "prune_checkpoints", kill)
+        patched.setattr(job_checkpoints, "prune_checkpoints", kill)
         outcome = executor.run(job, SilentDisplay(), interruption)
     assert outcome.state == "failed"
     assert "was killed by SIGKILL" in (outcome.cause or "")
