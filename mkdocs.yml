@@ -38,6 +38,7 @@ nav:
       - python.md
       - trackers.md
       - running.md
+      - failures.md
       - gpu.md
       - hosts.md
       - slurm.md

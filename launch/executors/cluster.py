@@ -388,8 +388,8 @@ class ClusterExecutor(Executor):
             return
         self._absence_cause = cause
         display.note(
-            f"NOTE: {cause}. Resume the run to continue it. {docs_page_path('hosts.md')} shows how to keep a "
-            'long run alive, under "Run for days".'
+            f"NOTE: {cause}. Resume the run to continue it. {docs_page_path('failures.md')} shows how to "
+            'keep a long run alive, under "Run for days".'
         )
         for loop in self._running.values():
             loop.abandon(cause)

@@ -193,7 +193,7 @@ def test_every_exit_code_is_documented() -> None:
         for kind in vars(errors).values()
         if isinstance(kind, type) and issubclass(kind, errors.DecentralError)
     }
-    assert {int(row[0]) for row in read_table("docs/running.md", "| exit code | meaning |")} == {0} | codes
+    assert {int(row[0]) for row in read_table("docs/failures.md", "| exit code | meaning |")} == {0} | codes
 
 
 def test_example_hosts_file_has_every_key_and_loads() -> None:
