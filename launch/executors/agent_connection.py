@@ -70,6 +70,11 @@ class AgentConnection(Connection[FromAgent, ToAgent]):
         """Whether this host is another machine, and has missed several heartbeats."""
         return self.remote and self.silent_s > SILENT_AFTER_S
 
+    @property
+    def has_given_up(self) -> bool:
+        """Whether a remote agent has exited normally without being asked, as it does without heartbeats."""
+        return self.remote and not self._abort_reason and self._process.poll() == 0
+
     def describe_silence(self) -> str:
         """Return the phrase that says that this host's agent has timed out."""
         return f"is lost: it has not responded for {self.timeout_s:g} s"

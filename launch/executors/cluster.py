@@ -355,7 +355,7 @@ class ClusterExecutor(Executor):
             loop.poll(busy=starting)
         for connection in connections:
             if connection.ended:
-                reason = connection.describe_exit()
+                reason = self._describe_loss(connection)
                 for loop in self._running.values():
                     loop.lose_agent(connection, reason)
                 self._handle_lost_host(connection, reason, interruption)
@@ -364,6 +364,10 @@ class ClusterExecutor(Executor):
                 del self._running[number]
                 self._ended_jobs.append((loop.job, self._finalize_outcome(loop.job, loop.finish())))
         display.tick()
+
+    def _describe_loss(self, connection: AgentConnection) -> str:
+        """Return the phrase that says why the agent behind ``connection`` has ended."""
+        return connection.describe_exit()
 
     def _handle_lost_host(self, connection: AgentConnection, reason: str, interruption: Interruption) -> None:
         """React to an agent that has ended for ``reason``, after its jobs have been told."""

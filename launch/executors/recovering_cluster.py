@@ -118,6 +118,10 @@ class RecoveringExecutor(ClusterExecutor):
             return f"the remaining hosts cannot run all nodes ({problems[0]})"
         return place_job(spec, hosts, cores)
 
+    def _describe_loss(self, connection: AgentConnection) -> str:
+        description = super()._describe_loss(connection)  # This waits for the agent's exit code.
+        return "has lost contact with the launcher" if connection.has_given_up else description
+
     def _handle_lost_host(self, connection: AgentConnection, reason: str, interruption: Interruption) -> None:
         name = connection.name
         self._remove_host(connection)

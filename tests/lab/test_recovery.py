@@ -130,7 +130,9 @@ def test_job_continues_from_its_checkpoint(
         print(f"{fault}, {spread}: {run.restarts}")
         assert run.restarts[0]["rounds"] > 0
         assert "resuming from checkpoint" in run.output
-        if fault != "long suspension":
+        if fault == "long suspension":
+            assert "has lost contact with the launcher" in run.restarts[0]["cause"]
+        else:
             assert any("h2" in restart["cause"] for restart in run.restarts)
         if fault == "power cut":
             assert list_final_hosts(run) == {"h1", "h3"}
