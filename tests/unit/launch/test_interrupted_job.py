@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -45,5 +45,5 @@ def test_waiting_jobs_start_unless_the_launcher_was_absent(
         Job(compose_job(settings, seed), JobFolder(tmp_path / str(seed)), number=seed) for seed in (1, 2, 3)
     ]
     with Interruption().installed() as interruption:
-        outcome = JobScheduler(jobs, Mock(), executor, SilentDisplay(), cores=1).run(interruption)
+        outcome = JobScheduler(jobs, MagicMock(), executor, SilentDisplay(), cores=1).run(interruption)
     assert (executor.seeds, outcome.state) == (started, "interrupted")

@@ -91,7 +91,9 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     toml = folder / "cut.toml"
     toml.write_text(EXPERIMENT, encoding="utf-8")
     options = RunOptions(out=folder, executor="inline", command=("decentral", "run"))
-    return run_experiment(load_study_file(toml), options, SilentDisplay())
+    with pytest.MonkeyPatch.context() as patch:  # The jobs keep two checkpoints, as interrupted jobs do.
+        patch.setattr("decentral.launch.jobs.keep_last_checkpoint", lambda folder: None)
+        return run_experiment(load_study_file(toml), options, SilentDisplay())
 
 
 @pytest.fixture
