@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 
-from decentral.launch.executors import cluster
+from decentral.launch.executors import cluster, job_checkpoints
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.remote import LocalStarter
