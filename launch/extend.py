@@ -140,7 +140,7 @@ def _continue_job(
         reason = "it has no checkpoint that suits a later limit"
     elif has_new_time_limit and job.spec.world.timeline is not None:
         reason = "its changing network or nodes depend on the time limit"
-    elif (mismatch := checkpoint_mismatch(job.spec, checkpoint)) is not None:
+    elif mismatch := checkpoint.describe_hidden_state() or checkpoint_mismatch(job.spec, checkpoint):
         reason = f"its checkpoint does not fit: {mismatch}"
     else:
         _copy_checkpoint(checkpoint, job.folder)

@@ -374,7 +374,8 @@ def prepare_resume(
         display: shows messages to the user.
         mismatch: returns the reason why a checkpoint does not fit the job, or None if it fits.
         is_restart: whether this launcher has just given up the job's earlier processes. Some may still exist
-            on a lost host, so the files that they have open are replaced.
+            on a lost host, so the files that they have open are replaced. The user has not asked for a
+            restart, so a checkpoint that may lack some of the algorithm's state is not used.
 
     Raises:
         PreflightError: other processes still write to the job folder, or the folder cannot be changed.
@@ -389,9 +390,12 @@ def prepare_resume(
     latest, problems = find_latest_checkpoint(job.folder)
     for problem in problems:
         display.note(f"{name}: skipping a damaged checkpoint: {problem}")
-    if latest is not None and (reason := mismatch(job.spec, latest)) is not None:
+    doubt = None if latest is None else latest.describe_hidden_state()
+    if latest is not None and (reason := doubt if is_restart else mismatch(job.spec, latest)) is not None:
         display.note(f"WARNING: {name} restarts, because checkpoint {latest.number} does not fit: {reason}")
     elif latest is not None:
+        if doubt is not None:
+            display.note(f"WARNING: {name} may get wrong results from checkpoint {latest.number}: {doubt}")
         if (changed := find_changed_file(read_late_files(job.folder.path))) is not None:
             display.note(f"WARNING: {changed} has changed since {name} read it")
         latest.roll_back(replace_logs=is_restart)

@@ -64,10 +64,12 @@ class CheckpointMessage(NamedTuple):
     The launcher sends the request to the timekeeper, the process that advances the emulated time, because
     that process can pause all nodes while they are saved. ``rounds`` is the number of rounds that all nodes
     had finished when the checkpoint was requested. ``cost_s`` is how long the nodes were paused.
+    ``lacks_state`` says that the algorithm seems to have state that the checkpoint has not saved.
     """
 
     rounds: int
     cost_s: float = 0.0
+    lacks_state: bool = False
 
 
 class CheckpointSkipped(NamedTuple):

@@ -38,6 +38,8 @@ class RestartHistory:
             return False
         self.has_moved |= not is_restartable
         checkpoint, _ = find_latest_checkpoint(job.folder)
+        if checkpoint is not None and checkpoint.hidden_state is not None:
+            checkpoint = None  # The job will start from round 0.
         self.rounds = 0 if checkpoint is None else checkpoint.rounds
         if checkpoint is not None and checkpoint.time_s > self.time_s:
             self.time_s = checkpoint.time_s

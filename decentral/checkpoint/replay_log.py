@@ -15,7 +15,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from select import select
 from typing import Any, Protocol
 
-from decentral.errors import CheckpointError, RunFailed
+from decentral.errors import CheckpointError, Interrupted, RunFailed
 from decentral.messages import Message
 from decentral.node.communicator import Incoming, Outgoing, TimekeeperClient
 from decentral.node.timekeeper_protocol import (
@@ -36,13 +36,16 @@ class Checkpointable(Protocol):
 
 
 class Guard(Protocol):
-    """Decides whether an automatic checkpoint can capture a node."""
+    """Decides whether a checkpoint can capture a node."""
 
     def start(self) -> None:
         """Note that the node's algorithm is asking for its first round."""
 
+    def find_hidden_state(self) -> str | None:
+        """Name a part of the algorithm's state that a checkpoint would lose, or return None."""
+
     def find_obstacle(self) -> str | None:
-        """Return why the node's state cannot be saved now, or None if it can."""
+        """Return why no automatic checkpoint should save the node now, or None."""
 
 
 def _normalize(control_message: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -76,12 +79,16 @@ class ReplayLog:
         client: The connection to the other nodes and to the timekeeper, which keeps the job's clock.
 
     Attributes:
-        guard: Set this for automatic checkpoints. The log then records only the rounds that ``record`` asks
-            for, and a node that cannot be saved continues to run. With None, the log records every round.
+        guard: Checks the node before it is saved, or None for no checks.
+        is_automatic: Whether to record only the rounds that ``record`` asks for. A node that cannot be saved
+            then continues to run.
+        hidden_state: What scheduled checkpoints lose of the algorithm's state, or None.
     """
 
     def __init__(self, node: int, client: TimekeeperClient) -> None:
         self.guard: Guard | None = None
+        self.is_automatic = False
+        self.hidden_state: str | None = None
         self._node = node
         self._client = client
         self._is_recording = True
@@ -162,12 +169,12 @@ class ReplayLog:
             RunFailed: The node communicated before its first round. Or the node was resumed, and ended its
                 round before it had repeated everything that the checkpoint recorded.
         """
-        is_needed = self.guard is None or self._is_requested or is_long
+        is_needed = not self.is_automatic or self._is_requested or is_long
         if not is_needed and not self._is_recording:
             return
         if self._state is None and any(isinstance(sent, AdvanceRequest) for sent in self._sent):
             self._communicated_early = True
-            if self.guard is None:
+            if not self.is_automatic:
                 raise RunFailed(
                     f"node {self._node} communicated before it called node.rounds(), which checkpoints do "
                     "not support; move the communication into the first round, or remove the checkpoint table"
@@ -175,14 +182,22 @@ class ReplayLog:
         if self._replaying:
             raise self._divergence_error("finished a round that it had not finished before the checkpoint")
         self._obstacle = self._find_obstacle() if is_needed else None
-        self._is_recording = is_needed and self._obstacle is None
         self._state = None  # Free the old copy first.
-        if self._is_recording:
-            self._state = self._collect_states()
+        if is_needed and self._obstacle is None:
+            self._copy_state()
+        self._is_recording = self._state is not None
         self._sent, self._sent_count = [], 0
         self._inputs, self._read_count = [], 0
         self._pushed = set()
         self._report_ready()
+
+    def _copy_state(self) -> None:
+        try:
+            self._state = self._collect_states()
+        except Exception as error:  # The user's learner or optimizer may raise anything.
+            if not self.is_automatic or isinstance(error, Interrupted):
+                raise
+            self._obstacle = f"the state of a node cannot be read ({error})"
 
     def finish_rounds(self) -> None:
         """Stop recording the node's messages, because the node has finished its last round.
@@ -220,7 +235,12 @@ class ReplayLog:
     def _find_obstacle(self) -> str | None:
         if self._communicated_early:
             return "the algorithm trains or communicates before its loop over node.rounds()"
-        return None if self.guard is None else self.guard.find_obstacle()
+        if self.guard is None:
+            return None
+        if self.is_automatic:
+            return self.guard.find_obstacle()
+        self.hidden_state = self.hidden_state or self.guard.find_hidden_state()
+        return None
 
     def state(self) -> dict[str, Any]:
         """Return the node's state at the start of its round, and its input and output since then.

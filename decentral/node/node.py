@@ -336,7 +336,7 @@ class Node:
             self._node_log.start()
             self._evaluator.evaluate(at_ns=None if self._schedule.test_every_ns is None else 0)
             if self._replay_log is not None:
-                self._replay_log.start_round(is_long=self._goes_offline_soon())
+                self._replay_log.start_round(is_long=self._may_wait_long())
         while self._round != self._schedule.max_rounds and self._now() < self._schedule.limit_ns:
             if self._communicator.stopped:
                 break
@@ -363,11 +363,13 @@ class Node:
             if self._schedule.is_evaluation_due(self._round):
                 self._evaluator.evaluate()
             if self._replay_log is not None:
-                self._replay_log.start_round(is_long=self._goes_offline_soon())
+                self._replay_log.start_round(is_long=self._may_wait_long())
         self._rounds_finished = True
 
-    def _goes_offline_soon(self) -> bool:
-        """Return whether the node is offline at some time during the next few rounds."""
+    def _may_wait_long(self) -> bool:
+        """Return whether the node will soon go offline, or wait for all others in the final merge."""
+        if self._schedule.merge_at_end and self._round == self._schedule.max_rounds:
+            return True
         if self._pace is None:
             return False
         now_ns = self._now()

@@ -294,13 +294,15 @@ class Saved(NamedTuple):
         worker: The number of the worker.
         digest: The checksum of the worker's file.
         log_bytes: The size of the worker's log at the point from which the worker would resume.
-        rounds: The number of rounds that a node had finished at that point. It is not stored in the index.
+        rounds: The number of rounds that a node had finished at that point.
+        hidden_state: A part of a node's state that the file lacks, such as "the variable momentum", or None.
     """
 
     worker: int
     digest: str
     log_bytes: int
     rounds: int | None = None
+    hidden_state: str | None = None
 
 
 class NotSaved(NamedTuple):

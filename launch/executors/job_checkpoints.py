@@ -34,17 +34,27 @@ class JobCheckpoints:
     def __init__(self, job: Job, display: Progress) -> None:
         self._job = job
         self._display = display
-        self._is_automatic = job.arm.checkpoint.is_automatic
+        self._is_automatic = job.spec.world.checkpoint.is_automatic
         self._skipped: set[int] = set()
+        self._lacks_state = False
         self.schedule = CheckpointSchedule(
-            job.arm.checkpoint, 0 if job.resumed is None else job.resumed.rounds
+            job.spec.world.checkpoint, 0 if job.resumed is None else job.resumed.rounds
         )
         self.is_pending = False
+
+    @property
+    def are_reliable(self) -> bool:
+        """Whether a restart is expected to continue from the latest checkpoint."""
+        return not self._skipped and not self._lacks_state and not self._is_disk_short()
+
+    def _is_disk_short(self) -> bool:
+        return is_disk_short(self._job.folder, estimate_checkpoint_space(self._job.spec.world))
 
     def handle_saved(self, message: protocol.CheckpointMessage, *, transferred: bool) -> None:
         """Record a complete checkpoint, and delete old ones as ``prune_checkpoints`` does."""
         self.is_pending = False
         self.schedule.record_success(time.monotonic(), message.cost_s)
+        self._lacks_state = message.lacks_state
         try:
             prune_checkpoints(self._job.folder, self._job.spec.world.participants, transferred=transferred)
         except PreflightError as error:
@@ -67,7 +77,7 @@ class JobCheckpoints:
             return
         number = int(name)
         is_new = not checkpoint_folder(folder, number).exists()
-        if is_new and is_disk_short(folder, estimate_checkpoint_space(self._job.spec.world)):
+        if is_new and self._is_disk_short():
             self._skip(number, DISK_IS_SHORT)
         if number not in self._skipped:
             try:

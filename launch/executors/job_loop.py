@@ -344,7 +344,7 @@ class JobLoop:
             self._checkpoints.handle_saved(message, transferred=transferred)
         if self._save_deadline_s is not None:
             return self._supervisor.interrupted()
-        if self.returned_hosts and isinstance(message, protocol.CheckpointMessage):
+        if self.returned_hosts and self._checkpoints.are_reliable:
             cause = f"host {join_with_and(self.returned_hosts)} can be used again"
             return self._supervisor.refused(cause, restartable=True)
         return []

@@ -57,6 +57,14 @@ class Checkpoint:
     """Whether the job has a server, which is the worker between the nodes and the observer."""
     extendable: bool = False
     """Whether no node had come near the end of the job, so that a job with a later limit can start here."""
+    hidden_state: str | None = None
+    """A part of the algorithm's state that the checkpoint seems to lack, or None."""
+
+    def describe_hidden_state(self) -> str | None:
+        """Return why a job that resumes from this checkpoint may get other results, or None."""
+        if self.hidden_state is None:
+            return None
+        return f"it lacks state that is not in node.keep: {self.hidden_state} (docs/own-algorithm.md)"
 
     def file(self, worker: int) -> Path:
         return checkpoint_file(self.job, self.number, worker)
@@ -73,7 +81,7 @@ class Checkpoint:
         Raises:
             CheckpointError: a file is missing, damaged or too short. The message names the file.
         """
-        for worker, digest, log_bytes, _ in self.workers:
+        for worker, digest, log_bytes, *_ in self.workers:
             path, log = self.file(worker), self.log(worker)
             try:
                 with path.open("rb") as file:
@@ -121,7 +129,7 @@ class Checkpoint:
                     retry_while_in_use(partial(shutil.rmtree, folder))
                 except OSError as error:
                     raise make_write_error(folder, error) from error
-        for worker, _, log_bytes, _ in self.workers:
+        for worker, _, log_bytes, *_ in self.workers:
             path = self.log(worker)
             try:
                 # Another run folder may have a hard link to the log.
@@ -156,6 +164,8 @@ def commit_checkpoint(checkpoint: Checkpoint, cost: Mapping[str, float]) -> None
         content["has_server"] = True
     if checkpoint.extendable:
         content["extendable"] = True
+    if checkpoint.hidden_state is not None:
+        content["hidden_state"] = checkpoint.hidden_state
     text = json.dumps({"v": FORMAT_VERSION, "digest": _digest(content), "cost": cost, **content}, indent=1)
     write_atomically(
         checkpoint_folder(checkpoint.job, checkpoint.number) / INDEX_FILE,

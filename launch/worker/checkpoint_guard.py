@@ -1,4 +1,4 @@
-"""Decide whether an automatic checkpoint can save a node, so that it resumes correctly and harms nothing."""
+"""Decide whether a checkpoint can save a node, so that it resumes correctly and harms nothing."""
 
 from __future__ import annotations
 
@@ -44,13 +44,14 @@ def is_disk_short(folder: JobFolder, needed_bytes: int) -> bool:
 def install_guard(
     replay_log: ReplayLog | None, workload: Workload, participant: Participant, folder: JobFolder
 ) -> None:
-    """If checkpoints are automatic, make ``replay_log`` record only on request and if that is safe."""
-    if replay_log is not None and workload.world.checkpoint.is_automatic:
+    """Let ``replay_log`` check ``participant`` before it records a round, if the job has checkpoints."""
+    if replay_log is not None:
+        replay_log.is_automatic = workload.world.checkpoint.is_automatic
         replay_log.guard = _Guard(workload, participant, folder)
 
 
 class _Guard:
-    """Finds the reasons not to save ``participant`` automatically."""
+    """Finds the reasons not to save ``participant``, or not to trust its checkpoints."""
 
     def __init__(self, workload: Workload, participant: Participant, folder: JobFolder) -> None:
         self._workload = workload
@@ -98,11 +99,15 @@ class _Guard:
         added = {name: value for name, value in vars(node).items() if name not in self._own_attributes}
         return roots | {f"node.{name}": value for name, value in added.items()}
 
+    def find_hidden_state(self) -> str | None:
+        """Name a part of the algorithm's state that a checkpoint would lose, or return None."""
+        return None if self._watch is None else self._watch.find(self._list_frames())
+
     def find_obstacle(self) -> str | None:
-        """Return why the node's state cannot be saved now, or None if it can."""
+        """Return why no automatic checkpoint should save the node now, or None."""
         if not self._workload.learning.resumable:
             return "the task's learner lacks the methods state() and restore(state)"
-        if self._watch is not None and (state := self._watch.find(self._list_frames())) is not None:
+        if (state := self.find_hidden_state()) is not None:
             return f"a resumed job would lose state that is not in node.keep: {state} (docs/own-algorithm.md)"
         if is_disk_short(self._folder, estimate_checkpoint_space(self._workload.world)):
             return DISK_IS_SHORT

@@ -11,7 +11,7 @@ import numpy as np
 
 from decentral import NS_PER_S, FloatArray
 from decentral.checkpoint.file_format import decode, write_checkpoint_file
-from decentral.checkpoint.replay_log import Checkpointable
+from decentral.checkpoint.replay_log import Checkpointable, ReplayLog
 from decentral.clock.timekeeper import Timekeeper
 from decentral.errors import Interrupted, PreflightError
 from decentral.files.atomic_write import make_write_error, sync_path, write_atomically
@@ -71,12 +71,14 @@ class WorkerSaver:
         except OSError as error:
             raise make_write_error(self._log, error) from error
         states = {name: part.state() for name, part in self._parts.items()}
-        rounds = None
-        if "memory" in states:  # a resumed node replays its current round and logs that round's events again
+        rounds = hidden_state = None
+        if isinstance(replay_log := self._parts.get("memory"), ReplayLog):
+            hidden_state = replay_log.hidden_state
+            # a resumed node replays its current round and logs that round's events again
             log_bytes = states["memory"]["state"]["node_log"]["log_bytes"]
             rounds = states["memory"]["state"]["node"]["_round"]
         digest = write_checkpoint_file(checkpoint_file(self._job, number, self._worker), states)
-        return Saved(self._worker, digest, log_bytes, rounds)
+        return Saved(self._worker, digest, log_bytes, rounds, hidden_state)
 
     def save_if_possible(self, number: int) -> Saved | NotSaved:
         """Write the worker's file for the automatic checkpoint ``number``, or return why that has failed."""
@@ -169,6 +171,7 @@ class CheckpointCommitter:
             has_server=self._has_server,
             # In its last round, a node already acts differently.
             extendable=max(node_rounds) + 1 < self._max_rounds and self._timekeeper.is_before_limit,
+            hidden_state=next((saved.hidden_state for saved in sorted(others) if saved.hidden_state), None),
         )
         commit_checkpoint(checkpoint, cost)
 

@@ -252,7 +252,8 @@ class TimekeeperServer:
             cost = {"waited_s": paused_at_s - requested_s, "still_s": time.monotonic() - paused_at_s}
             number = checkpoints.number
             if (reason := checkpoints.complete(saved, rounds, **cost)) is None:
-                agent.send(CheckpointMessage(rounds, time.monotonic() - paused_at_s))
+                lacks_state = any(each.hidden_state for each in saved)
+                agent.send(CheckpointMessage(rounds, time.monotonic() - paused_at_s, lacks_state))
             else:
                 agent.send(CheckpointSkipped(number, reason))
         for worker in workers:

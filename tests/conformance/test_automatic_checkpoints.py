@@ -14,11 +14,17 @@ from decentral.checkpoint import file_format
 from decentral.files.atomic_write import make_write_error
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.executors.executor import Executor
+from decentral.launch.executors.job_checkpoints import JobCheckpoints
 from decentral.launch.experiment.schema import Arm, CheckpointSettings
+from decentral.launch.jobs import prepare_resume
+from decentral.launch.plan.compose import compose_job
+from decentral.launch.restarts import RestartHistory
 from decentral.launch.run_folder.checkpoint_schedule import CheckpointSchedule
 from decentral.launch.run_folder.checkpoints import find_latest_checkpoint
 from decentral.launch.run_folder.folder import JobFolder
+from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.node.node import Node
+from decentral.tasks.synthetic import QuadraticLearner
 from tests.support.builtin_algorithms import each_algorithm
 from tests.support.harness import SilentDisplay, arm, make_algorithm_arm, run
 from tests.support.resumed_runs import read_reproducible_output, run_or_resume
@@ -107,6 +113,52 @@ def test_processes_go_on_if_they_cannot_be_saved(tmp_path: Path) -> None:
     settings = make_momentum_arm("local", rounds=30, nodes=4, data=data)
     with closing(ClusterExecutor()) as executor:
         assert_warns_once(settings, tmp_path, "the variable local_updates", executor)
+
+
+def test_a_learner_that_fails_to_return_its_state_goes_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(learner: QuadraticLearner) -> None:
+        raise ValueError("the state is elsewhere")
+
+    monkeypatch.setattr(QuadraticLearner, "state", fail)
+    assert_warns_once(arm(), tmp_path, "the state of a node cannot be read (the state is elsewhere)")
+
+
+def test_nodes_that_wait_for_the_final_merge_can_be_saved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compute = {"time_per_round": 1.0, "slow_nodes": 7, "slow_factor": 10.0}
+    settings = make_algorithm_arm("swift", compute=compute, run={"max_rounds": 9, "merge_at_end": True})
+    assert_resumes_correctly(settings, tmp_path, monkeypatch)
+    checkpoint, _ = find_latest_checkpoint(JobFolder(tmp_path / "resumed"))
+    assert checkpoint is not None
+    assert checkpoint.time_s > 10, "the fast node has finished after 9 s"
+
+
+@pytest.mark.parametrize(("state", "is_restart"), [("kept", True), ("local", True), ("local", False)])
+def test_a_restart_avoids_a_scheduled_checkpoint_that_lacks_state(
+    state: str, is_restart: bool, tmp_path: Path
+) -> None:
+    """``decentral resume`` still uses such a checkpoint, but gives a warning."""
+    settings = make_momentum_arm(state, checkpoint={"every": 5})
+    run(settings, tmp_path)
+    display = SilentDisplay()
+    job = prepare_resume(
+        Job(compose_job(settings, 1), JobFolder(tmp_path)), None, display, is_restart=is_restart
+    )
+    assert (job.resumed is None) == (state == "local" and is_restart)
+    warnings = [note for note in display.notes if note.startswith("WARNING")]
+    assert ["the variable local_updates" in note for note in warnings] == [True] * (state == "local")
+
+
+def test_checkpoints_become_more_frequent_while_restarts_save_nothing(tmp_path: Path) -> None:
+    job = Job(compose_job(arm(), 1), JobFolder(tmp_path))
+    history = RestartHistory()
+    for _ in range(3):
+        assert history.record_failure(job, Outcome("failed", "a host was lost", 4, restartable=True))
+    schedule = JobCheckpoints(history.adapt(job), SilentDisplay()).schedule
+    assert [schedule.due(0, now_s) for now_s in (0, 37, 38)] == [False, False, True]
 
 
 def test_a_short_disk_is_left_to_the_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
