@@ -119,7 +119,7 @@ def read_node_pid(run: Run, node: int) -> int:
 
 @pytest.mark.slow
 def test_a_killed_node_ends_the_run_and_is_named(tmp_path: Path) -> None:
-    with Run(tmp_path, endless_experiment(nodes=NODES), report=True) as run:
+    with Run(tmp_path, endless_experiment(nodes=NODES, on_node_failure="stop"), report=True) as run:
         processes = wait_for_descendants(run)
         os.kill(read_node_pid(run, 5), signal.SIGKILL)
         assert run.wait_for_exit() == 4, run.output
