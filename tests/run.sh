@@ -35,7 +35,7 @@ lint() {
 
 check_types_and_docs() {
     check mypy
-    NO_MKDOCS_2_WARNING=1 check mkdocs build --strict --quiet --site-dir build/site
+    NO_MKDOCS_2_WARNING=1 check mkdocs build --strict --site-dir build/site
 }
 
 parallel=(-n logical --maxprocesses 8 --dist worksteal)

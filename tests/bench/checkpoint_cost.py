@@ -17,7 +17,7 @@ from pathlib import Path
 
 from decentral.launch.experiment.schema import CheckpointSettings
 
-SHORT_JOB = ("train.local_steps=8", "data.validation=0.004", "evaluate={split='validation', samples=50}")
+SHORT_JOB = ("train.local_steps=16", "data.validation=0.004", "evaluate={split='validation', samples=50}")
 
 
 def read_cpu_s() -> float:
@@ -33,7 +33,7 @@ def measure(rounds: int, every_s: float) -> dict[str, float]:
         command += ["--no-report", "--out", out, *(word for text in overrides for word in ("--set", text))]
         start_s = time.monotonic()
         start_cpu_s = read_cpu_s()
-        subprocess.run(command, check=True, capture_output=True)
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
         result = {"wall_s": time.monotonic() - start_s, "cpu_s": read_cpu_s() - start_cpu_s}
         for path in Path(out).glob("*/*/*/checkpoints/*/checkpoint.json"):
             index = json.loads(path.read_text(encoding="utf-8"))
@@ -46,7 +46,7 @@ def measure(rounds: int, every_s: float) -> dict[str, float]:
 def main() -> None:
     """Print a JSON line per run, and one with the cost as a fraction of the default interval."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=24)
+    parser.add_argument("--rounds", type=int, default=16)
     parser.add_argument("--every-s", type=float, default=15.0)
     options = parser.parse_args()
     measure(rounds=1, every_s=0)  # This run fills the caches of the data and of the compiled code.
