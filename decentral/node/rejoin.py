@@ -128,14 +128,15 @@ class Rejoiner:
     def _idle_until_offline(self, from_ns: int, until_ns: int) -> None:
         """Idle until the start of an offline period that lasts until the time limit or longer.
 
-        The node may still exchange models in this time. With a later limit, the curves would include these
-        exchanges only after the node has rejoined. They must therefore not appear before this limit either,
-        unless the node never rejoins.
+        The node may still exchange models in this time. With a later limit, the curves and privacy attacks
+        would include these exchanges only after the node has rejoined. They must therefore not appear before
+        this limit either, unless the node never rejoins.
         """
         end_ns = min(from_ns, self._limit_ns)
         if until_ns >= INFINITE_NS:
             self._idle_until(end_ns)
             return
+        self._evaluator.stop_privacy_attacks()
         averagings = self._model.averagings
         with self._evaluator.hide_averagings(until_ns=self._limit_ns):
             self._idle_until(end_ns)
