@@ -163,7 +163,7 @@ class ReplayLog:
         algorithm's local variables.
 
         Args:
-            is_long: Whether the round may last so long that a checkpoint should not wait for its end.
+            is_long: Whether the round may be too long for a checkpoint to wait for its end.
 
         Raises:
             RunFailed: The node communicated before its first round. Or the node was resumed, and ended its

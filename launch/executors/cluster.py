@@ -370,7 +370,7 @@ class ClusterExecutor(Executor):
         return connection.describe_exit()
 
     def _handle_lost_host(self, connection: AgentConnection, reason: str, interruption: Interruption) -> None:
-        """React to an agent that has ended for ``reason``, after its jobs have been told."""
+        """React to an agent that has ended for ``reason``, once its jobs know of the loss."""
         if self._one_host_per_job:  # the jobs on other hosts continue
             self._remove_host(connection)
 

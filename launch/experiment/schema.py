@@ -427,7 +427,7 @@ class RunSettings(Settings):
     ``test_after`` rounds.
 
     With ``on_node_failure = "restart"``, a job continues from its last checkpoint after a host was lost or a
-    process was killed. With ``"continue"``, the job goes on without a failed node. The others wait for the
+    process was killed. With ``"continue"``, the job runs without the failed node. The others wait for the
     failed node for ``failure_deadline_s`` seconds. After that, they continue without it and ignore its
     messages.
 
