@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from io import BytesIO
 from math import inf
 from pathlib import Path
@@ -15,10 +16,12 @@ from decentral.checkpoint.replay_log import Checkpointable, ReplayLog
 from decentral.clock.timekeeper import Timekeeper
 from decentral.errors import Interrupted, PreflightError
 from decentral.files.atomic_write import make_write_error, sync_path, write_atomically
+from decentral.files.names import list_files
 from decentral.launch.process.failure import summarize_error
 from decentral.launch.run_folder.checkpoints import (
     Checkpoint,
     checkpoint_file,
+    checkpoint_folder,
     commit_checkpoint,
     delete_checkpoint,
 )
@@ -87,7 +90,10 @@ class WorkerSaver:
         except Interrupted:
             raise
         except Exception as error:  # The state may hold any value of the user's.
-            delete_checkpoint(self._job, number)
+            # Free the disk space, but keep the folder, because other workers may still be writing to it.
+            with suppress(OSError):
+                for path in list_files(checkpoint_folder(self._job, number), "*.ckpt"):
+                    path.unlink(missing_ok=True)
             return NotSaved(self._worker, describe_save_error(error))
 
 

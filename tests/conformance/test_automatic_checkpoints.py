@@ -23,7 +23,9 @@ from decentral.launch.run_folder.checkpoint_schedule import CheckpointSchedule
 from decentral.launch.run_folder.checkpoints import find_latest_checkpoint
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.run_folder.manifest import Job, Outcome
+from decentral.launch.worker.checkpointing import WorkerSaver
 from decentral.node.node import Node
+from decentral.node.timekeeper_protocol import NotSaved, Saved
 from decentral.tasks.synthetic import QuadraticLearner
 from tests.support.builtin_algorithms import each_algorithm
 from tests.support.harness import SilentDisplay, arm, make_algorithm_arm, run
@@ -91,7 +93,8 @@ def assert_warns_once(settings: Arm, folder: Path, reason: str, executor: Execut
     run(settings.model_copy(update={"checkpoint": CheckpointSettings(**OFF)}), folder / "plain")
     assert read_sorted(folder / "job") == read_sorted(folder / "plain")
     checkpoint, _ = find_latest_checkpoint(JobFolder(folder / "job"))
-    assert checkpoint is None or checkpoint.rounds == 0  # Before round 1, no state is hidden yet.
+    # No state is hidden before the first round or after the last one.
+    assert checkpoint is None or checkpoint.rounds in (0, settings.run.max_rounds)
 
 
 @pytest.mark.parametrize(
@@ -113,6 +116,24 @@ def test_processes_go_on_if_they_cannot_be_saved(tmp_path: Path) -> None:
     settings = make_momentum_arm("local", rounds=30, nodes=4, data=data)
     with closing(ClusterExecutor()) as executor:
         assert_warns_once(settings, tmp_path, "the variable local_updates", executor)
+
+
+def test_a_failing_worker_does_not_disturb_one_that_is_writing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, the warning could blame the disk instead of the real cause."""
+    log = tmp_path / "log"
+    log.touch()
+    writing = WorkerSaver(JobFolder(tmp_path), 0, log, None)
+    failing = WorkerSaver(JobFolder(tmp_path), 1, log, None, part=object())
+    rename = Path.replace
+
+    def rename_after_the_failure(source: Path, destination: Path) -> Path:
+        assert isinstance(failing.save_if_possible(1), NotSaved)
+        return rename(source, destination)
+
+    monkeypatch.setattr(Path, "replace", rename_after_the_failure)
+    assert isinstance(writing.save_if_possible(1), Saved)
 
 
 def test_a_learner_that_fails_to_return_its_state_goes_on(
