@@ -420,8 +420,9 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
     },
     "results.compare": {
         "CURVE": ":CURVE_STATISTICS", "LAST": ":LAST_EVALUATIONS", "NOTHING": ":NO_EVALUATION",
-        "ROUNDING": ":ROUNDING_TOLERANCE", "arm_values": ":select_counted_jobs",
-        "best_and_last": ":summarize_curves", "best_arms": ":find_best_arms", "by_result": ":rank_arms",
+        "ROUNDING": "results.statistics:ROUNDING_TOLERANCE", "ROUNDING_TOLERANCE": "results.statistics",
+        "best_arms": "results.winners:find_best_arms", "find_best_arms": "results.winners",
+        "arm_values": ":select_counted_jobs", "best_and_last": ":summarize_curves", "by_result": ":rank_arms",
         "comparable": ":is_comparable", "comparison": ":compare_arms",
         "final_scores": ":collect_final_metrics", "paired": ":compare_pairs", "per_seed": ":summarize_jobs",
         "summary": ":build_summary",
@@ -438,7 +439,8 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
     },
     "results.metrics": {
         "ALIKE": ":UNIFORM", "DEFAULT_SHARE": ":DEFAULT_TARGET_FRACTION",
-        "INTERVAL_SEEDS": ":MIN_SEEDS_FOR_CI", "LEVEL": ":CONFIDENCE_LEVEL",
+        "INTERVAL_SEEDS": ":MIN_SEEDS_FOR_CI", "LEVEL": "results.statistics:CONFIDENCE_LEVEL",
+        "CONFIDENCE_LEVEL": "results.statistics",
         "WITHIN": ":WITHIN_HOST_COUNTERS", "accounting": ":sum_link_counters",
         "accounting_over_seeds": ":average_link_counters", "across_seeds": ":average_over_seeds",
         "asynchronous_arms": ":find_asynchronous_arms", "by_round": ":aggregate_by_round",

@@ -18,36 +18,34 @@ import math
 from collections.abc import Iterable
 from functools import lru_cache
 from itertools import combinations
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from decentral.results import metrics
+from decentral.results import metrics, statistics
+from decentral.results.columns import TARGET_COLUMNS, list_columns
 from decentral.results.read import JOB, Run
-
-Floats: TypeAlias = npt.NDArray[np.float64]
+from decentral.results.statistics import Estimate, Floats, average_over_seeds
 
 FINAL, LAST_ROUND, NO_EVALUATION = "final evaluation", "last common round", "no evaluation"
 """The values of the column ``basis``, which says when a job's result was measured."""
 STOPPED = "stopped at target"
 """The ``basis`` of a job that ``run.stop_at_target`` ended early, and of an arm with such a job."""
-STATISTICS = ("node_avg", "node_std", "avg_model", "consensus", "best", "worst")
-CURVE_STATISTICS = ("node_avg_best", "node_avg_last10")
+# In summary.csv, node_std comes directly after node_avg.
+STATISTICS = tuple(sorted(list_columns("final"), key=lambda name: not name.startswith("node_")))
+CURVE_STATISTICS = list_columns("curve")
 LAST_EVALUATIONS = 10
-COSTS = (
-    *("made_per_node", "delivered_per_node", "between_hosts_per_node", "bytes_per_node"),
-    *("rounds", "time_s", "wall_s"),
-)
+COSTS = list_columns("cost")
+TARGET_ESTIMATES = tuple(f"{name}_{part}" for name in TARGET_COLUMNS for part in Estimate._fields)
+"""The columns of the summary that hold the estimates and intervals that tables show for the target."""
 TARGETS = ("time_to_target", "below_target_s", "slower", "slower_least", "slower_most")
 _TARGET_COLUMN_NAMES = dict(zip(("time_s", "below_s", "slower", "least", "most"), TARGETS, strict=True))
 """Maps the columns of ``metrics.summarize_time_to_target`` to their names in the summary."""
-END_RESULTS = (*STATISTICS, *CURVE_STATISTICS, "trained_avg", "backdoor", *metrics.LEAKAGE)
+END_RESULTS = list_columns("final", "extra", "leakage", "curve")
 """The results that can be compared only between jobs that ran to their end."""
 PAIRED = ("node_avg", "avg_model", "node_std")
-ROUNDING_TOLERANCE = 1e-6
-"""Relative tolerance within which two metrics count as equal, because models have single precision."""
 
 
 def build_summary(run: Run) -> pd.DataFrame:
@@ -69,6 +67,7 @@ def build_summary(run: Run) -> pd.DataFrame:
         * The results of any privacy attacks (``metrics.LEAKAGE``).
         * In a sweep, the value of each swept key. A key that is also the name of another column gets a
           prefix, as in ``sweep.nodes``.
+        * The ``TARGET_ESTIMATES`` of each arm.
     """
     seeds = summarize_jobs(run).assign(row="seed", n=1)
     arms = compare_arms(run).assign(row="arm")
@@ -82,9 +81,11 @@ def build_summary(run: Run) -> pd.DataFrame:
     columns = [*names, "nonfinite", *values, "target", "reached", "never"]
     measured = [name for name in metrics.LEAKAGE if seeds[name].notna().any()]
     columns += [f"{name}{suffix}" for name in measured for suffix in ("", "_ci")]
-    table = pd.concat(parts, ignore_index=True).reindex(columns=columns)
+    rows = pd.concat(parts, ignore_index=True)
+    table = rows.reindex(columns=columns)
     swept = swept_values(run, table["arm"])
-    return table.assign(**{f"sweep.{key}" if key in table else key: values for key, values in swept.items()})
+    table = table.assign(**{f"sweep.{key}" if key in table else key: values for key, values in swept.items()})
+    return table.join(rows[list(TARGET_ESTIMATES)])
 
 
 def swept_values(run: Run, arms: Iterable[str]) -> dict[str, list[Any]]:
@@ -174,11 +175,12 @@ def compare_arms(run: Run) -> pd.DataFrame:
           the n seeds.
         * ``target``, the ``TARGETS`` and the seed counts ``reached``, ``never`` and ``unfinished``. These use
           all seeds whose outcome is known (see ``metrics.summarize_time_to_target``).
+        * The ``TARGET_ESTIMATES``, which take the gaps between evaluations into account.
     """
     seeds = summarize_jobs(run)
     values = [*STATISTICS, *CURVE_STATISTICS, *COSTS, *metrics.LEAKAGE]
     counted = select_counted_jobs(run)
-    table = metrics.average_over_seeds(counted, ["arm"], values)
+    table = average_over_seeds(counted, ["arm"], values)
     groups = counted.groupby("arm", observed=True, sort=True)
     extra = groups[["nodes", "undefined", "nonfinite"]].sum().assign(round=groups["round"].max())
     table = table.merge(extra.reset_index(), on="arm", how="left")
@@ -202,7 +204,29 @@ def compare_arms(run: Run) -> pd.DataFrame:
         | {f"{source}_ci": f"{name}_ci" for source, name in _TARGET_COLUMN_NAMES.items()}
     )
     table = table.merge(reached.drop(columns="n"), on="arm", how="left")
+    table[list(TARGET_ESTIMATES)] = _estimate_target_costs(run).reindex(list(table["arm"])).to_numpy()
     return table.assign(target=seeds["target"].max() if len(seeds) else math.nan)
+
+
+def _estimate_target_costs(run: Run) -> pd.DataFrame:
+    """Return the ``TARGET_ESTIMATES`` of each arm that has evaluations, indexed by arm."""
+    rows = {}
+    if (target := metrics.find_target(run)) is not None:
+        costs = metrics.traffic_to_target(run, target.value)
+        traffic = metrics.collect_bounds(costs, "bytes_to_target")
+        fastest = find_fastest_arm(run, target.value)
+        for arm, times in metrics.collect_bounds(costs).items():
+            ratio = Estimate()
+            if fastest is not None:
+                ratio = statistics.estimate_ratio(metrics.bound_time_ratios(costs, arm, fastest))
+            rows[arm] = [*statistics.estimate_cost(times), *statistics.estimate_cost(traffic[arm]), *ratio]
+    return pd.DataFrame(list(rows.values()), list(rows), list(TARGET_ESTIMATES), dtype=np.float64)
+
+
+def find_fastest_arm(run: Run, target: float) -> str | None:
+    """Return the ranked arm with the shortest mean time to ``target``. Its lead need not be significant."""
+    times = drop_upper_bounds(run, metrics.time_to_target(run, target))
+    return statistics.find_leader(metrics.collect_bounds(times))
 
 
 @lru_cache(maxsize=1)
@@ -243,8 +267,8 @@ def select_counted_jobs(run: Run) -> pd.DataFrame:
         else:
             parts.append(group[group["bytes_per_node"].notna()])
     table = pd.concat(parts) if parts else seeds.iloc[:0]
-    names = [*JOB, "basis", "round", "nodes", "expected", "undefined", "nonfinite", "trained_avg", "backdoor"]
-    return table[[*names, *STATISTICS, *CURVE_STATISTICS, *COSTS, *metrics.LEAKAGE]]
+    names = [*JOB, "basis", "round", "nodes", "expected", "undefined", "nonfinite"]
+    return table[[*names, *END_RESULTS, *COSTS]]
 
 
 def is_comparable(table: pd.DataFrame) -> bool:
@@ -270,56 +294,19 @@ def rank_arms(run: Run, table: pd.DataFrame) -> pd.DataFrame:
     jobs were stopped at the target, only the time to target counts.
     """
     if run.stopped_jobs and run.complete:
-        return table.sort_values("time_to_target", kind="stable")
+        return table.sort_values("time_to_target_mid", kind="stable")
     if run.metric.higher_is_better is None or not is_comparable(table):
         return table
     lower_is_better = not run.metric.higher_is_better
-    return table.sort_values(["time_to_target", "node_avg"], ascending=[True, lower_is_better], kind="stable")
-
-
-def find_best_arms(run: Run, table: pd.DataFrame) -> dict[str, str]:
-    """Find the arms that are better than all other arms with statistical significance.
-
-    The result maps up to two keys to the name of the winning arm:
-
-    * ``node_avg``: the winner by the mean of the nodes' metrics.
-    * ``avg_model``: the winner by the metric of the averaged model.
-
-    The best arm is compared with every other arm, seed by seed. It wins if each 95 % confidence interval of
-    the difference excludes 0. A key without a winner is omitted. The result is empty if the arms in ``table``
-    were measured with different seeds or at different points of training. Upper bounds are ignored.
-    """
-    table = drop_upper_bounds(run, table)
-    if run.metric.higher_is_better is None or not is_comparable(table) or len(table) < 2:
-        return {}
-    if table["n"].min() < metrics.MIN_SEEDS_FOR_CI:
-        return {}
-    values, best = select_counted_jobs(run).set_index("seed"), {}
-    for name in ("node_avg", "avg_model"):
-        values_by_arm = {str(arm): scores[name] for arm, scores in values.groupby("arm", observed=True)}
-        # An arm without a mean has diverged.
-        ranked = table.dropna(subset=[name]).sort_values(name, ascending=not run.metric.higher_is_better)
-        arms = list(map(str, ranked["arm"]))
-        if arms and all(
-            _is_significant(_subtract_by_seed(values_by_arm[arms[0]], values_by_arm[other]))
-            for other in arms[1:]
-        ):
-            best[name] = arms[0]
-    return best
+    return table.sort_values(
+        ["time_to_target_mid", "node_avg"], ascending=[True, lower_is_better], kind="stable"
+    )
 
 
 def _subtract_by_seed(first: pd.Series[float], second: pd.Series[float]) -> Floats:
     """Return ``first - second`` for each seed that both series have."""
     first, second = first.align(second, join="inner")
-    # Ignore rounding errors, so that a different order of summation does not look like a real difference.
-    same = (first - second).abs() <= ROUNDING_TOLERANCE * first.abs()
-    return np.asarray((first - second).mask(same, 0.0).dropna(), dtype=np.float64)
-
-
-def _is_significant(difference: Floats) -> bool:
-    """Return whether the 95 % confidence interval of the mean difference excludes 0."""
-    mean, half_width = metrics.t_interval(difference)
-    return abs(mean) > half_width
+    return statistics.subtract(first.to_numpy(dtype=np.float64), second.to_numpy(dtype=np.float64))
 
 
 def compare_pairs(run: Run) -> pd.DataFrame:
@@ -348,7 +335,8 @@ def compare_pairs(run: Run) -> pd.DataFrame:
         sides = [values[values["arm"] == arm].set_index("seed") for arm in (arm_a, arm_b)]
         for name in PAIRED:
             difference = _subtract_by_seed(sides[0][name], sides[1][name])
-            mean, half_width = metrics.t_interval(difference)
+            mean, half_width = statistics.t_interval(difference)
+            separated = statistics.is_positive(difference) or statistics.is_positive(-difference)
             rows.append(
                 {
                     "arm_a": str(arm_a),
@@ -357,7 +345,7 @@ def compare_pairs(run: Run) -> pd.DataFrame:
                     "n": len(difference),
                     "difference": mean,
                     "ci": half_width,
-                    "separated": None if math.isnan(half_width) else _is_significant(difference),
+                    "separated": None if math.isnan(half_width) else separated,
                     "differences": tuple(difference),
                 }
             )

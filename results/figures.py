@@ -30,9 +30,10 @@ from decentral.results import metrics, privacy, recorded, sweep_figure
 from decentral.results.compare import collect_final_metrics, compare_arms, rank_arms
 from decentral.results.distributions import SAMPLED_NODES, count_in_bins, draw_row_histogram, sample_nodes
 from decentral.results.labels import escape_mathtext, make_label, make_unique_labels
-from decentral.results.metrics import FAST, MIN_SEEDS_FOR_CI, SLOW, UNIFORM, UNLIMITED
-from decentral.results.quantities import MB, confidence_interval, format_metric_value
+from decentral.results.metrics import FAST, SLOW, UNIFORM, UNLIMITED
+from decentral.results.quantities import MB, format_metric_value
 from decentral.results.read import JOB, MAX_DETAILED_NODES, Run, read_class_counts
+from decentral.results.statistics import MIN_SEEDS_FOR_CI, estimate_cost
 from decentral.results.style import (
     GRAY,
     OFFLINE_BINS,
@@ -65,6 +66,7 @@ from decentral.results.style import (
 )
 from decentral.results.sweeps import MAX_PLOTTED_ARMS, Panel, build_panels, find_sweep_run
 from decentral.results.tables import format_target_times, time_label, time_term
+from decentral.results.target_levels import tabulate_level_times
 from decentral.results.timeline_figure import plot_timeline
 
 _MAX_PANELS = 6
@@ -168,6 +170,14 @@ def plots(run: Run) -> list[Plot]:
             f"seeds{interval}. A dot is the first evaluation at which one seed met the target, and its "
             "line starts at the previous evaluation. A hatched bar shows the duration of an arm that did "
             f"not reach the target with every seed. {origin}",
+        ),
+        Plot(
+            "time_to_each_target",
+            f"Time to reach each {run.metric.title}",
+            plot_time_to_each_target,
+            "The lowest curve belongs to the fastest arm, so the order depends on the target where curves "
+            f"cross. A curve is the mean over seeds{interval}, and its band covers the gaps between "
+            "evaluations. It ends at the best value that the arm reached with every seed.",
         ),
         Plot(
             "score_bytes",
@@ -574,8 +584,8 @@ def plot_time_to_target(run: Run) -> Figure | None:
                 axes, f"never{seeds}" if known else "unknown: unfinished", (middle * end, position)
             )
         else:
-            middle, half_width = confidence_interval(reached.to_numpy(dtype=np.float64))
-            middle = middle if half_width > 0 else float(row["time_s"])
+            middle, _, high = estimate_cost(reached.to_numpy(dtype=np.float64))
+            half_width = high - middle
             axes.barh(position, middle, height=0.56, color=style.color, alpha=0.85)
             if half_width > 0:
                 error_bar = [[min(half_width, middle)], [half_width]]
@@ -598,6 +608,31 @@ def plot_time_to_target(run: Run) -> Figure | None:
     label = time_label(run).replace("time", f"time to {goal}", 1)
     label_arm_rows(axes, list(styles.values()), label, margin=0.05)
     axes.set_xlim(0.0, 1.18 * longest)
+    return figure
+
+
+def plot_time_to_each_target(run: Run) -> Figure | None:
+    """Plot the time that each arm needed to reach each value of the metric."""
+    table = tabulate_level_times(run)
+    target = metrics.find_target(run)
+    if target is None or table["level"].nunique() < 2 or not table["mid"].any():
+        return None
+    figure, (axes,) = new_figure()
+    styles = {arm: style for arm, style in _curve_styles(run).items() if arm in set(table["arm"])}
+    for arm, style in styles.items():
+        rows = table[table["arm"] == arm]
+        levels = rows["level"] * metric_scale(run)
+        if style.thin:
+            axes.plot(levels, rows["mid"], color=style.color, alpha=0.45, linewidth=0.7)
+            continue
+        axes.plot(levels, rows["mid"], color=style.color, marker=style.marker, markevery=6, markersize=4)
+        axes.fill_between(levels, rows["low"], rows["high"], color=style.color, alpha=0.09, linewidth=0)
+    axes.set(xlabel=f"target for the {metric_label(run)}", ylabel=time_label(run))
+    axes.set_ylim(0.0, 1.05 * table["mid"].max())
+    axes.axvline(target.value * metric_scale(run), color=GRAY, linewidth=0.9, linestyle=(0, (1, 1.5)))
+    if not run.metric.higher_is_better:
+        axes.invert_xaxis()
+    add_arm_legend(figure, list(styles.values()))
     return figure
 
 

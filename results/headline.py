@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
@@ -10,12 +9,11 @@ import numpy as np
 import pandas as pd
 
 from decentral.errors import join_with_and
-from decentral.results.compare import compare_arms, drop_upper_bounds, find_best_arms
+from decentral.results.compare import compare_arms, drop_upper_bounds, find_fastest_arm
 from decentral.results.local_evaluation import describe_local_evaluation
 from decentral.results.metrics import (
-    MIN_SEEDS_FOR_CI,
     Target,
-    compute_time_ratios,
+    collect_bounds,
     count_slower_seeds,
     find_target,
     select_curve_rows,
@@ -24,8 +22,15 @@ from decentral.results.metrics import (
     traffic_to_target,
 )
 from decentral.results.privacy_accountant import summarize_guarantees
-from decentral.results.quantities import confidence_interval, format_metric_value
-from decentral.results.read import DAMAGED, NODE, NOT_TRUSTWORTHY, Run
+from decentral.results.quantities import (
+    DASH,
+    MB,
+    SECONDS,
+    Quantity,
+    format_metric_value,
+)
+from decentral.results.read import DAMAGED, NODE, Run
+from decentral.results.statistics import MIN_SEEDS_FOR_CI, Floats
 from decentral.results.sweeps import (
     Trial,
     build_sweep_table,
@@ -36,8 +41,18 @@ from decentral.results.sweeps import (
     format_assignments,
     group_by_scenario,
     has_hyperparameters,
+    warn_of_boundary_optima,
 )
-from decentral.results.tables import build_terminal_table, describe_stopped_jobs
+from decentral.results.tables import build_terminal_table, describe_stopped_jobs, format_time_ratios
+from decentral.results.target_levels import collect_level_times, find_later_leader
+from decentral.results.winners import (
+    MORE_SEEDS,
+    advise_on_costs,
+    collect_costs,
+    find_winners,
+    format_advice,
+    is_trustworthy,
+)
 
 MAX_LISTED_SCENARIOS = 4
 """The most scenarios that the headline describes one by one."""
@@ -49,24 +64,16 @@ TerminalSummary: TypeAlias = tuple[Sequence[str], Sequence[Sequence[str]], str]
 def summarize_for_terminal(run: Run) -> TerminalSummary:
     """Return the terminal's summary of a run: a table of the arms or the sweep, and a short conclusion."""
     sweep_run = find_sweep_run(run)
-    sentences: tuple[str, ...]
+    sentences = [build_headline(run), explain_headline(run), describe_lack_of_learning(run)]
     if sweep_run is not run:
-        chosen = "" if sweep_run is None else _describe_sweep(sweep_run)
         headings, rows = build_terminal_table(run)
-        sentences = (
-            build_headline(run),
-            describe_traffic(run),
-            describe_final_results(run),
-            describe_lack_of_learning(run),
-            chosen,
-        )
+        sentences.append("" if sweep_run is None else _describe_sweep(sweep_run))
     else:
         sweep_table = build_sweep_table(run)
         headings = list(sweep_table.headings)
-        unit = "The table shows the time to the target in seconds." if run.stopped_jobs else ""
         rows = [[cell.text + " *" * (cell.look == "best") for cell in row] for row in sweep_table.rows]
-        sentences = build_headline(run), describe_final_results(run), describe_lack_of_learning(run), unit
-    sentences += (describe_local_evaluation(run),)
+        sentences.append("The table shows the time to the target in seconds." if run.stopped_jobs else "")
+    sentences.append(describe_local_evaluation(run))
     star_meaning = (
         "best result of its arm"
         if sweep_run is run and has_hyperparameters(run)
@@ -76,25 +83,23 @@ def summarize_for_terminal(run: Run) -> TerminalSummary:
     damaged = [
         f"{job.arm} seed {job.seed} is damaged: {job.cause}." for job in run.jobs if job.state == DAMAGED
     ]
-    return (
-        headings,
-        rows,
-        legend
-        + " ".join(
-            filter(None, (*sentences, describe_stopped_jobs(run), summarize_guarantees(run), *damaged[:3]))
-        ),
-    )
+    sentences += [describe_stopped_jobs(run), summarize_guarantees(run), *damaged[:3]]
+    warnings = [f"WARNING: {text}" for text in list_warnings(run)]
+    return headings, rows, legend + "\n".join([" ".join(filter(None, sentences)), *warnings])
+
+
+def list_warnings(run: Run) -> list[str]:
+    """Return the sentences that say why the comparison may be unfair. They belong beside the verdict."""
+    return warn_of_boundary_optima(run)
 
 
 def build_headline(run: Run) -> str:
     """Return the report's headline: which arm reached the target metric first, when, and by what margin.
 
-    An arm reaches the target at some time between two evaluations, so each time is given as a range. The
-    headline calls one arm faster than another only if the ranges prove it, either for every seed or with
-    statistical significance (see ``metrics.count_slower_seeds``). For a sweep, the headline names the best
-    swept values instead.
+    With three or more seeds, an arm is called the first only if it is the significant winner. With fewer
+    seeds, the headline says on how many seeds it rests. For a sweep, it names the best swept values instead.
     """
-    if any(fidelity.verdict == NOT_TRUSTWORTHY for fidelity in run.fidelity):
+    if not is_trustworthy(run):
         return "These arms cannot be compared: the emulation did not keep up with wall-clock time."
     if run.settings and all(arm.get("train", {}).get("mode") == "none" for arm in run.settings.values()):
         return "No model was trained: this run measures only the network."
@@ -115,37 +120,83 @@ def build_headline(run: Run) -> str:
     return sentence if run.complete else f"So far: {sentence}"
 
 
-def describe_traffic(run: Run) -> str:
-    """Return a sentence on how much data the fastest arm sent until it reached the target metric.
+def explain_headline(run: Run) -> str:
+    """Return the sentences that follow the headline: advice, the traffic and contrary results."""
+    if not is_trustworthy(run) or run.metric.higher_is_better is None:
+        return ""
+    if find_sweep_run(run) is run:
+        sentences = [describe_final_results(run), _describe_sweep_uncertainty(run)]
+    else:
+        sentences = [
+            _describe_uncertainty(run),
+            describe_traffic(run),
+            _describe_harder_targets(run),
+            describe_final_results(run),
+        ]
+    return " ".join(filter(None, sentences))
 
-    If another arm needed less traffic, the sentence names that arm too. The result is "" if no arm is clearly
-    the fastest or if nothing was sent.
+
+def _describe_uncertainty(run: Run) -> str:
+    """Return what would help if the times to the target have no significant winner, or else ""."""
+    costs = collect_costs(run, run.arms)
+    if not all(bounds[:, 1].all() for bounds in costs.values()):  # The initial models meet the target.
+        return ""
+    advice = advise_on_costs([costs])
+    if advice and _count_seeds(run) < MIN_SEEDS_FOR_CI:
+        return f"A test of significance needs at least three seeds. {advice}"
+    return advice
+
+
+def _count_seeds(run: Run) -> int:
+    return len({job.seed for job in run.jobs})
+
+
+def describe_traffic(run: Run) -> str:
+    """Return the sentences on how much data the arms sent until they reached the target metric.
+
+    They give the traffic of the arm that was first, and name the arm that needed significantly less traffic
+    than all others. The result is "" if there is neither, or if nothing was sent.
     """
     target = find_target(run)
-    if target is None or run.metric.higher_is_better is None or find_sweep_run(run) is run:
+    if target is None or find_sweep_run(run) is run:
         return ""
-    times = drop_upper_bounds(run, traffic_to_target(run, target.value))
-    fastest = summarize_time_to_target(times)["fastest"]
-    first = str(fastest.iloc[0]) if fastest.notna().any() else ""
-    others = set(times["arm"]) - {first}
-    if not first or not others or any(count_slower_seeds(times, arm, first) is None for arm in others):
+    traffic = collect_bounds(traffic_to_target(run, target.value), "bytes_to_target")
+    first = _find_first_arm(run, target)
+    cheapest = find_winners(run, run.arms).get("bytes_to_target")
+    sentences = []
+    if first is not None and first != cheapest and traffic[first].any():
+        sentences.append(f"By then, {first} had sent {_format_cost(traffic, first, MB)} MB per node.")
+    if cheapest is not None:
+        amount = _format_cost(traffic, cheapest, MB)
+        sentences.append(f"{cheapest} needed the least traffic, {amount} MB per node.")
+    elif sentences and _count_seeds(run) >= MIN_SEEDS_FOR_CI:
+        sentences.append("No arm needed significantly less traffic than all the others.")
+    return " ".join(sentences)
+
+
+def _describe_harder_targets(run: Run) -> str:
+    """Return a caveat if another arm than the fastest one leads at a harder target, or else "".
+
+    Curves of equal arms cross by chance. The caveat therefore appears only if the headline calls an arm the
+    first, or if the other arm has the best final result with statistical significance.
+    """
+    target = find_target(run)
+    if target is None or not run.complete or (fastest := find_fastest_arm(run, target.value)) is None:
         return ""
-    sent = times.groupby("arm", observed=True)[["below_bytes", "bytes"]]
-    megabytes = {str(arm): 1e-6 * seeds for arm, seeds in sent if np.isfinite(seeds["bytes"]).all()}
-    if (
-        first not in megabytes or not megabytes[first]["bytes"].any()
-    ):  # One of the arm's jobs may have ended early.
-        return ""
-    cheapest = min(megabytes, key=lambda arm: (megabytes[arm]["bytes"].mean(), arm != first))
-    formatted = {
-        arm: _format_interval(megabytes[arm]) or _format_bounds(*_combine_bounds(megabytes[arm]))
-        for arm in (first, cheapest)
+    sign = 1 if run.metric.higher_is_better else -1
+    harder = {
+        level: {arm: bounds for arm, bounds in times.items() if arm not in run.upper_bounds}
+        for level, times in collect_level_times(run).items()
+        if sign * level > sign * target.value
     }
-    sentence = f"By then, {first} had sent {formatted[first]} MB per node"
+    if run.stopped_jobs or (found := find_later_leader(harder, fastest)) is None:
+        return ""
+    arm, level = found
+    if _find_first_arm(run, target) is None and find_winners(run, run.arms).get("node_avg") != arm:
+        return ""
     return (
-        f"{sentence}."
-        if first == cheapest
-        else f"{sentence}; {cheapest} needed the least traffic, {formatted[cheapest]} MB per node."
+        f"The order depends on the target: {arm} leads at {_describe_goal(run, level)} (not tested for "
+        "significance)."
     )
 
 
@@ -162,7 +213,7 @@ def describe_final_results(run: Run) -> str:
     if find_sweep_run(run) is run:
         return _compare_best_trials(run)
     table, target = compare_arms(run).set_index("arm", drop=False), find_target(run)
-    if target is None or not isinstance(fastest := table["fastest"].iloc[0], str):
+    if target is None or (fastest := find_fastest_arm(run, target.value)) is None:
         return ""
     final_metrics, sign = table["node_avg"], 1 if run.metric.higher_is_better else -1
     clauses = []
@@ -171,7 +222,7 @@ def describe_final_results(run: Run) -> str:
             f"the final result of {fastest} ({_format_rounded_metric(run, final_metrics[fastest])}) is worse "
             "than the target"
         )
-    if (winner := find_best_arms(run, table).get("node_avg", fastest)) != fastest:
+    if (winner := find_winners(run, run.arms).get("node_avg", fastest)) != fastest:
         clauses.append(
             f"{winner} has the best final result ({_format_rounded_metric(run, final_metrics[winner])})"
         )
@@ -181,13 +232,14 @@ def describe_final_results(run: Run) -> str:
 def _compare_best_trials(run: Run) -> str:
     """Return a sentence that says whether one arm beats the others if each has its best hyperparameters."""
     groups = group_by_scenario(run)
-    if len(groups) > 1 or not has_hyperparameters(run):
+    if len(groups) != 1 or not has_hyperparameters(run):
         return ""
-    best_trials = list(find_best_trials(run, next(iter(groups.values()))).values())
+    (trials,) = groups.values()
+    best_trials = list(find_best_trials(run, trials).values())
     best_trials = [trial for trial in best_trials if trial.name not in run.upper_bounds]
     if len(best_trials) < 2 or min(trial.seeds for trial in best_trials) < MIN_SEEDS_FOR_CI:
         return ""
-    winner = find_significant_winner(run, best_trials)
+    winner = find_significant_winner(run, trials)
     if winner is None:
         return "With these values, no arm is significantly better than all the others."
     bias = " Its values were selected on the same results, so use [tune] for an unbiased comparison."
@@ -195,6 +247,33 @@ def _compare_best_trials(run: Run) -> str:
         f"With these values, {winner.arm} is significantly better than all the "
         f"others.{bias if winner.hyperparameters else ''}"
     )
+
+
+def _describe_sweep_uncertainty(run: Run) -> str:
+    """Return which of a sweep's best values may be due to chance, and what would decide open comparisons."""
+    if not run.complete:
+        return ""
+    undecided = []
+    uncertain_arms = []
+    for trials in group_by_scenario(run).values():
+        ranked = [trial for trial in trials if trial.name not in run.upper_bounds]
+        best_trials = find_best_trials(run, ranked)
+        if len(best_trials) > 1 and find_significant_winner(run, ranked) is None:
+            undecided.append(ranked)
+        for arm in best_trials:
+            variants = [trial for trial in ranked if trial.arm == arm]
+            if len(variants) > 1 and find_significant_winner(run, variants) is None:
+                undecided.append(variants)
+                uncertain_arms.append(arm)
+    if not undecided:
+        return ""
+    advice = format_advice([MORE_SEEDS])
+    if run.stopped_jobs:
+        advice = advise_on_costs(collect_costs(run, [trial.name for trial in each]) for each in undecided)
+    if not uncertain_arms:
+        return advice
+    names = join_with_and(list(dict.fromkeys(uncertain_arms)))
+    return f"For {names}, the best values are not significantly better than all other values. {advice}"
 
 
 def _format_rounded_metric(run: Run, value: float) -> str:
@@ -257,7 +336,7 @@ def _describe_sweep(run: Run) -> str:
     if tied_arms:
         return (
             f"For {join_with_and(list(tied_arms))}, several values are equally fast to the target, and "
-            "the table marks them all. To tell them apart, evaluate more often or use more seeds."
+            "the table marks them all."
         )
     clauses = {
         scenario: _describe_hyperparameters(find_best_trials(run, candidates))
@@ -295,136 +374,89 @@ def _describe_time_to_target(run: Run, target: Target) -> str:
     """Return the headline that compares the arms by their time to ``target``."""
     times = drop_upper_bounds(run, time_to_target(run, target.value))
     table = summarize_time_to_target(times).set_index("arm", drop=False)
-    target_text = format_metric_value(run, target.value)
-    goal = f"{target_text} {run.metric.title}" if run.metric.percent else f"{run.metric.title} {target_text}"
+    goal = _describe_goal(run, target.value)
     if (times["time_s"] == 0).any():
         return f"The initial models already reach {goal}. Set a target that requires training."
     if not table["reached"].any():
         subject = f"{table.index[0]} did not reach" if len(table) == 1 else "No arm reached"
         return f"{subject} {goal} within {_format_number(times['below_s'].min())} s."
-    if not isinstance(table["fastest"].iloc[0], str):
+    if (fastest := find_fastest_arm(run, target.value)) is None:
         clauses = [
             f"{arm} with {row['reached']} of {row['n']} seeds"
             for arm, row in table.iterrows()
             if row["reached"]
         ]
         return f"No arm reached {goal} with every seed. It was reached by {join_with_and(clauses)}."
-    return _describe_fastest_arm(run, times, table, goal)
+    return _describe_fastest_arm(run, target, fastest)
 
 
-def _describe_fastest_arm(run: Run, times: pd.DataFrame, table: pd.DataFrame, goal: str) -> str:
-    """Return the headline for a run in which at least one arm reached the target with every seed."""
-    fastest = str(table["fastest"].iloc[0])
-    fastest_times = times[times["arm"] == fastest].dropna(subset=["time_s"])
-    duration = _describe_duration(fastest_times[["below_s", "time_s"]])
-    others = table[(table.index != fastest) & (table["n"] > 0)].sort_values("time_s", kind="stable")
-    if others.empty:
-        return f"{fastest} reached {goal} {duration}."
-    slower_seeds = {arm: count_slower_seeds(times, arm, fastest) for arm in others.index}
-    undecided = others[[slower_seeds[arm] is None for arm in others.index]]
-    if tied := [str(row["arm"]) for _, row in undecided.iterrows() if not row["never"]]:
-        # An arm that missed the target with some seeds may still have been faster with the other seeds.
-        partly_reached = (undecided["reached"] > 0) & (undecided["never"] > 0)
-        phrase = (
-            f"reached {goal} with every seed" if partly_reached.any() else f"were the first to reach {goal}"
-        )
-        return f"{join_with_and([fastest, *tied])} {phrase}; the results do not show which of them is faster."
-    runner_up = _describe_runner_up(times, others)
-    if not undecided.empty:
-        phrase = {1: "", 2: " with both seeds,"}.get(len(fastest_times), " with every seed,")
-        return f"{fastest} reached {goal}{phrase} {duration}; {runner_up}."
-    supporting = min((seeds for seeds in slower_seeds.values() if seeds), default=0)
-    return (
-        f"{_describe_seed_support(supporting, len({job.seed for job in run.jobs}))}{fastest} reached {goal} "
-        f"first, {duration}; {runner_up}."
-    )
+def _describe_goal(run: Run, level: float) -> str:
+    """Return a value of the metric with the metric's name, such as ``70 % accuracy`` or ``RMSE 0.9``."""
+    value = format_metric_value(run, level)
+    return f"{value} {run.metric.title}" if run.metric.percent else f"{run.metric.title} {value}"
 
 
-def _describe_seed_support(supporting: int, seeds: int) -> str:
-    """Return the start of a sentence, such as "With both seeds, ", that says which seeds support a claim.
+def _find_first_arm(run: Run, target: Target) -> str | None:
+    """Return the arm that the headline calls the first to reach the target, or None.
 
-    ``seeds`` is the total number of seeds, and ``supporting`` is the number for which the claim holds. Pass
-    ``supporting=0`` if the claim is statistically significant. Such a claim needs no qualification, so the
-    result is "".
+    With too few seeds for a test, this is the arm that was first with every seed.
     """
-    if 0 < supporting < seeds:
-        return f"With the {supporting} of {seeds} seeds that can be compared, "
-    return {0: "", 1: "With a single seed, ", 2: "With both seeds, "}.get(
-        supporting, f"With all {supporting} seeds, "
-    )
+    if _count_seeds(run) >= MIN_SEEDS_FOR_CI:
+        return find_winners(run, run.arms).get("time_to_target")
+    fastest = find_fastest_arm(run, target.value)
+    others = collect_costs(run, run.arms).keys() - {fastest}
+    if fastest is None or not others:
+        return None
+    times = time_to_target(run, target.value)
+    return fastest if all(count_slower_seeds(times, arm, fastest) for arm in others) else None
 
 
-def _describe_runner_up(times: pd.DataFrame, others: pd.DataFrame) -> str:
-    """Return the clause that says how much longer the second-fastest arm needed to reach the target."""
-    second, is_only_other = others.iloc[0], len(others) == 1
-    if second["never"]:
-        subject = f"{second['arm']} did not reach it" if is_only_other else "no other arm reached it"
-        shortest = times.loc[times["arm"].isin(others.index), "below_s"].min()
+def _describe_fastest_arm(run: Run, target: Target, fastest: str) -> str:
+    """Return the headline for a run in which the arm ``fastest`` has the shortest mean time to the target."""
+    times = time_to_target(run, target.value)
+    bounds = collect_bounds(times)
+    reached = f"{fastest} reached {_describe_goal(run, target.value)}"
+    duration = f"after {_format_cost(bounds, fastest, SECONDS)} s".replace("after up to", "within")
+    others = [arm for arm in bounds if arm not in (fastest, *run.upper_bounds) and len(bounds[arm])]
+    if not others:
+        return f"{reached} {duration}."
+    others.sort(key=lambda arm: (np.isinf(bounds[arm]).sum(), bounds[arm].mean()))
+    if _find_first_arm(run, target) is not None:
+        support = {1: "With a single seed, ", 2: "With both seeds, "}.get(_count_seeds(run), "")
+        subject = f"the next arm, {others[0]}," if others[1:] else others[0]
         return (
-            f"{subject} with every seed"
-            if others["reached"].any()
-            else f"{subject} within {_format_number(shortest)} s"
+            f"{support}{reached} first, {duration}; {subject} {_describe_rival(times, others[0], fastest)}."
         )
-    tied = [arm for arm in others.index[others["never"] == 0] if arm != second["arm"]]
-    tied = [arm for arm in tied if count_slower_seeds(times, arm, second["arm"]) is None]
-    bounds = []
-    for arm in (second["arm"], *tied):
-        ratios = compute_time_ratios(times, arm, second["fastest"])
-        bounds.append(ratios.loc[np.isfinite(ratios["slower"]), ["least", "most"]])
-    least, most = (min(end) for end in zip(*map(_combine_bounds, bounds), strict=True))
-    name = "the next arm" if tied else second["arm"] if is_only_other else f"the next arm, {second['arm']},"
-    if interval_text := _format_interval(bounds[0]):
-        return f"{name} needed {interval_text} times as long"
-    if not float(_format_number(least)) > 1:
-        upper_bound_text = f"needed up to {_format_number(most)} times as long"
-        return f"{name} {upper_bound_text if math.isfinite(most) else 'reached it later'}"
-    if math.isinf(most):
-        return f"{name} needed at least {_format_number(least)} times as long"
-    return f"{name} needed {_format_bounds(least, most)} times as long"
+    rival = next((arm for arm in others if count_slower_seeds(times, arm, fastest) is None), others[0])
+    facts = f"{reached} {duration}, and {rival} {_describe_rival(times, rival, fastest)}."
+    if not collect_costs(run, run.arms):
+        return f"{facts} The arms are not ranked, because the results of some jobs are missing."
+    if _count_seeds(run) < MIN_SEEDS_FOR_CI:
+        return f"{facts} The results do not show which arm is faster."
+    return f"{facts} The difference is not significant."
 
 
-def _describe_duration(times: pd.DataFrame) -> str:
-    """Return a phrase such as ``after 1.2 to 2.5 s`` that says when an arm reached the target metric.
-
-    ``times`` has one row per seed, with a lower and an upper bound on that time.
-    """
-    if interval_text := _format_interval(times):
-        return f"after {interval_text} s"
-    low, high = _combine_bounds(times)
-    return f"after {_format_bounds(low, high)} s" if low else f"within {_format_number(high)} s"
-
-
-def _combine_bounds(seeds: pd.DataFrame) -> tuple[float, float]:
-    """Combine each seed's (lower, upper) bounds on a value, such as a time, into one range.
-
-    With three or more seeds, return the mean lower bound and the mean upper bound. With fewer seeds, return
-    the smallest lower bound and the largest upper bound.
-    """
-    low, high = (seeds[name] for name in seeds)
-    if len(seeds) >= MIN_SEEDS_FOR_CI:
-        return float(low.mean()), float(high.mean())
-    return float(low.min()), float(high.max())
+def _describe_rival(times: pd.DataFrame, rival: str, fastest: str) -> str:
+    """Return the predicate that says how the time of ``rival`` compares with the time of ``fastest``."""
+    bounds = collect_bounds(times)
+    missed = np.isinf(bounds[rival][:, 1])
+    if missed.all():
+        return f"did not reach it within {_format_number(bounds[rival].min())} s"
+    if missed.any():
+        return f"missed it with {missed.sum()} of {len(missed)} seeds"
+    ratio = format_time_ratios(times, fastest)[rival]
+    if ratio == DASH or not (bounds[fastest].all() and bounds[rival].all()):  # The ratio is unbounded.
+        return f"needed {_format_cost(bounds, rival, SECONDS)} s"
+    mean, _, interval = ratio.partition(" (")
+    return f"needed {mean} times as long" + (f" (95 % confidence interval: {interval}" if interval else "")
 
 
-def _format_interval(seeds: pd.DataFrame) -> str:
-    """Format a mean over seeds with its 95 % confidence interval, as in ``1.8 ± 1.0``.
-
-    ``seeds`` has one row per seed, with a lower and an upper bound on the seed's value. The result is "" if
-    the interval cannot be computed or is negligibly narrow. If the interval would extend below 0, the result
-    is the range of all seeds instead, such as ``0.08 to 0.24``.
-    """
-    middle, half_width = confidence_interval(seeds.to_numpy(dtype=np.float64))
-    if not 0.005 * middle < half_width < math.inf:
-        return ""
-    if half_width >= middle:
-        low, high = float(seeds.iloc[:, 0].min()), float(seeds.iloc[:, 1].max())
-        return _format_bounds(low, high) if low else f"at most {_format_number(high)}"
-    decimals = max(0, 1 - math.floor(math.log10(half_width)))
-    return f"{middle:.{decimals}f} ± {half_width:.{decimals}f}"
-
-
-def _format_bounds(low: float, high: float) -> str:
-    return " to ".join(dict.fromkeys((_format_number(low), _format_number(high))))
+def _format_cost(bounds: Mapping[str, Floats], arm: str, unit: Quantity) -> str:
+    """Format the cost of ``arm`` as the tables do, but join the bounds of two seeds into one range."""
+    rows = dict(bounds)
+    if len(rows[arm]) < MIN_SEEDS_FOR_CI:
+        rows[arm] = np.array([[rows[arm].min(), rows[arm].max()]])
+    return unit.format_column(rows.values())[list(rows).index(arm)]
 
 
 def _format_number(value: float) -> str:

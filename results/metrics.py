@@ -6,8 +6,7 @@ job has an evaluation. A diverged node is counted in ``nonfinite`` and makes ``n
 undefined metric is counted in ``undefined`` and also makes them NaN. The exception is a node whose test
 samples make the metric undefined for every algorithm. Such a node is left out.
 
-**Over seeds.** The statistics are the mean and its 95 % confidence interval (Student's t). With fewer than
-``MIN_SEEDS_FOR_CI`` seeds, the interval is NaN rather than narrow.
+**Over seeds.** The module ``statistics`` has the means, their confidence intervals and the tests.
 
 **Curves over time.** Nodes and arms may be evaluated at different times, so all arms are sampled on one time
 grid. At each grid point, a node contributes its latest evaluation at or before that point. The authors of
@@ -37,6 +36,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from decentral.results.columns import COLUMNS, list_columns
 from decentral.results.read import (
     COUNTERS,
     JOB,
@@ -46,57 +46,16 @@ from decentral.results.read import (
     forward_fill,
     forward_fill_in_parts,
 )
+from decentral.results.statistics import (
+    MIN_SEEDS_FOR_CI,
+    average_over_seeds,
+    bound_ratios,
+    exceeds_one,
+    t_interval,
+)
 from decentral.target import meets_target
 
-CONFIDENCE_LEVEL = 0.95
-# With two seeds, the interval extends 12.7 standard errors to each side, or has no width if the seeds happen
-# to agree, so the two values themselves say more. The factor is 4.3 with three seeds and 2.8 with five.
-MIN_SEEDS_FOR_CI = 3
-NODE_STATISTICS = ("node_avg", "trained_avg", "backdoor", "node_std", "best", "worst", "test_loss")
-
-
-def t_interval(values: Sequence[float] | npt.NDArray[np.float64]) -> tuple[float, float]:
-    """Return the mean of independent values and the half-width of its 95 % confidence interval.
-
-    The half-width is ``t_{0.975, n-1} * s / sqrt(n)``. It is NaN if there are fewer than ``MIN_SEEDS_FOR_CI``
-    values or if a value is not finite.
-    """
-    sample = np.asarray(values, dtype=np.float64)
-    n = len(sample)
-    mean = float(sample.mean()) if n else math.nan
-    if n < MIN_SEEDS_FOR_CI or not np.isfinite(sample).all():
-        return mean, math.nan
-    return mean, float(_t_quantiles(np.array(n)) * sample.std(ddof=1) / math.sqrt(n))
-
-
-def _t_quantiles(seeds: npt.NDArray[Any]) -> npt.NDArray[np.float64]:
-    """Return the quantile ``t_{0.975, n-1}`` for each seed count n, or NaN if n is too small."""
-    if not (seeds >= MIN_SEEDS_FOR_CI).any():
-        return np.full(seeds.shape, np.nan)
-    from scipy.special import stdtrit  # The import takes 0.1 s, which runs with few seeds can skip.
-
-    return np.where(seeds >= MIN_SEEDS_FOR_CI, stdtrit(seeds - 1.0, (1 + CONFIDENCE_LEVEL) / 2), np.nan)
-
-
-def average_over_seeds(frame: pd.DataFrame, by: list[str], values: list[str]) -> pd.DataFrame:
-    """Return the mean over seeds and its 95 % confidence interval for each group and column.
-
-    Args:
-        frame: a table with one row per group and seed.
-        by: the columns that define the groups.
-        values: the columns to average.
-
-    Returns:
-        A table with the columns ``by``, ``n`` (the number of rows in the group), each mean under the name of
-            its column, and each half-width as ``<name>_ci`` (NaN with fewer than ``MIN_SEEDS_FOR_CI`` seeds).
-            A value that is NaN for one seed is NaN for the whole group.
-    """
-    groups = frame.groupby(by, observed=True, sort=True)
-    n = groups.size().rename("n")
-    has_all_seeds = groups[values].count().eq(n, axis=0)
-    means = groups[values].mean().where(has_all_seeds)
-    half_widths = groups[values].std(ddof=1).mul(_t_quantiles(n.to_numpy()), axis=0).div(np.sqrt(n), axis=0)
-    return pd.concat([n, means, half_widths.where(has_all_seeds).add_suffix("_ci")], axis=1).reset_index()
+NODE_STATISTICS = (*(column.name for column in COLUMNS if column.over_nodes), "test_loss")
 
 
 def select_curve_rows(frame: pd.DataFrame) -> pd.DataFrame:
@@ -193,7 +152,7 @@ def aggregate_nodes(run: Run, rows: pd.DataFrame, by: list[str]) -> pd.DataFrame
     table = table.reset_index()
     table["expected"] = _expected_node_counts(run, table)
     table["complete"] = table["nodes"] >= table["expected"]
-    biased_columns = ["node_avg", "trained_avg", "backdoor", "node_std", "worst"]
+    biased_columns = [column.name for column in COLUMNS if column.over_nodes and not column.allows_divergence]
     table.loc[table.pop("incomparable"), biased_columns] = np.nan
     table.loc[table["nonfinite"] > 0, "test_loss"] = np.nan
     table.loc[~table["complete"], list(NODE_STATISTICS)] = np.nan
@@ -591,7 +550,7 @@ def summarize_staleness(run: Run) -> pd.DataFrame:
     return pd.DataFrame({**statistics, "idle": groups["idle"].mean()}).reset_index()
 
 
-LEAKAGE = ("membership", "membership_sure", "linked")
+LEAKAGE = list_columns("leakage")
 """The log fields in which the observer records the success of privacy attacks."""
 
 
@@ -602,6 +561,9 @@ def average_leakage(run: Run) -> pd.DataFrame:
 
 
 DEFAULT_TARGET_FRACTION = 0.9
+TIME_BOUNDS = ["below_s", "time_s"]
+TARGET_BOUNDS = {"time_to_target": TIME_BOUNDS, "bytes_to_target": ["below_bytes", "bytes"]}
+"""For each cost of reaching the target, the columns of ``traffic_to_target`` between which it lies."""
 
 
 @dataclass(frozen=True)
@@ -656,17 +618,25 @@ def find_target(run: Run) -> Target | None:
     return Target(value, rule + subset_note)
 
 
+def find_evaluation_subset(run: Run) -> tuple[int, int] | None:
+    """Return the number of samples of the curves and of the whole split, or None if the curves use them all.
+
+    If the arms differ, the result describes the smallest subset.
+    """
+    rows = run.evaluations
+    subsets = rows[~rows["final"]].groupby(NODE, observed=True)["samples"].min()
+    splits = rows[rows["final"]].groupby(NODE, observed=True)["samples"].max()
+    sizes = pd.DataFrame({"subset": subsets, "split": splits}).query("subset < split").astype(int)
+    return min(zip(sizes["subset"], sizes["split"], strict=True), default=None)
+
+
 def _describe_evaluation_subset(run: Run) -> str:
     """Return a note if the learning curves use fewer samples than the final evaluation, or else ""."""
-    rows = run.evaluations
-    curve_sizes, final_sizes = (
-        set(rows.loc[rows["final"] == final, "samples"].dropna()) for final in (False, True)
-    )
-    if len(curve_sizes) != 1 or not final_sizes or max(curve_sizes) >= min(final_sizes):
+    if (sizes := find_evaluation_subset(run)) is None:
         return ""
     return (
-        f" The curves and the time to target are measured on {min(curve_sizes):,.0f} of the "
-        f"{min(final_sizes):,.0f} samples. The final evaluation uses all samples."
+        f" The curves and the time to target are measured on {sizes[0]:,} of the {sizes[1]:,} samples. "
+        "The final evaluation uses all samples."
     )
 
 
@@ -691,30 +661,58 @@ def time_to_target(run: Run, target: float) -> pd.DataFrame:
             f"{run.metric.name}: the time to target cannot be computed, because the logs do not contain "
             "higher_is_better"
         )
+    curves = trace_mean_curves(run)
+    rows = [(*job, *curve.find_crossing(target)) for job, curve in curves.items()]
+    types = {"arm": run.evaluations["arm"].dtype, "seed": np.int64, "below_s": float, "time_s": float}
+    return pd.DataFrame(rows, columns=list(types)).astype(types)
+
+
+@dataclass(frozen=True)
+class MeanCurve:
+    """The mean metric over the nodes of one job, at each time at which any node was evaluated.
+
+    Attributes:
+        previous_s: for each time, when the nodes that are evaluated then had last been evaluated. They may
+            have been this good at any time since.
+        is_conclusive: whether the job ran to its end with a defined metric.
+    """
+
+    times_s: Grid
+    previous_s: Grid
+    means: npt.NDArray[np.float64]
+    higher_is_better: bool
+    is_conclusive: bool
+
+    def find_crossing(self, target: float) -> tuple[float, float]:
+        """Return ``below_s`` and ``time_s`` as ``time_to_target`` describes them."""
+        met = meets_target(self.means, target, higher_is_better=self.higher_is_better)
+        if met.any():
+            return self.previous_s[met.argmax()], self.times_s[met.argmax()]
+        return self.times_s.max(initial=0.0), math.inf if self.is_conclusive else math.nan
+
+
+@lru_cache(maxsize=1)
+def trace_mean_curves(run: Run) -> dict[tuple[str, int], MeanCurve]:
+    """Return the curve of each job that has evaluations, by arm and seed."""
     all_rows = select_curve_rows(run.evaluations)
     jobs = all_rows.groupby(JOB, observed=True, sort=True)["undefined"].any().to_frame()
     left_out = all_rows[all_rows["left_out"]].groupby(JOB, observed=True)["node"].nunique()
-    jobs["nodes"] = _expected_node_counts(run, jobs.reset_index()) - left_out.reindex(
-        jobs.index, fill_value=0
-    )
-    rows = all_rows[~all_rows["left_out"]].sort_values(
-        [*JOB, "time_s", "node"], kind="stable", ignore_index=True
-    )
-    means = _running_means(rows, rows[JOB].join(jobs, on=JOB)["nodes"])
-    met = meets_target(means, target, higher_is_better=run.metric.higher_is_better)
-    jobs["time_s"] = rows[met].groupby(JOB, observed=True)["time_s"].min().astype(np.float64)
-    # If nodes are evaluated at different times, the previous mean includes outdated values. The nodes that
-    # are evaluated now may have been this good at any time since their own previous evaluation.
-    before = rows.assign(before_s=rows.groupby(NODE, observed=True)["time_s"].shift())
-    before = before[rows["time_s"] == rows[JOB].join(jobs, on=JOB)["time_s"]]
-    jobs["below_s"] = before.groupby(JOB, observed=True)["before_s"].max()
-    never = jobs["time_s"].isna()
-    jobs.loc[never, "below_s"] = rows.groupby(JOB, observed=True)["time_s"].max()
-    complete = jobs.index.isin(
-        [(job.arm, job.seed) for job in run.jobs if job.complete and job.stopped_s is None]
-    )
-    jobs.loc[never & complete & ~jobs["undefined"], "time_s"] = math.inf
-    return jobs[["below_s", "time_s"]].fillna({"below_s": 0.0}).reset_index()
+    left_out = left_out.reindex(jobs.index, fill_value=0)
+    jobs["nodes"] = _expected_node_counts(run, jobs.reset_index()) - left_out
+    rows = all_rows[~all_rows["left_out"]]
+    rows = rows.sort_values([*JOB, "time_s", "node"], kind="stable", ignore_index=True)
+    rows["mean"] = _running_means(rows, rows[JOB].join(jobs, on=JOB)["nodes"])
+    rows["previous_s"] = rows.groupby(NODE, observed=True)["time_s"].shift(fill_value=0.0)
+    points = rows.groupby([*JOB, "time_s"], observed=True)[["previous_s", "mean"]].max().reset_index()
+    values = points[["time_s", "previous_s", "mean"]].to_numpy(dtype=np.float64)
+    positions: Any = points.groupby(JOB, observed=True).indices
+    ended = {(job.arm, job.seed) for job in run.jobs if job.complete and job.stopped_s is None}
+    curves = {}
+    for job, is_undefined in zip(jobs.index, jobs["undefined"], strict=True):
+        times_s, previous_s, means = values[positions.get(job, [])].T
+        is_conclusive = job in ended and not is_undefined
+        curves[job] = MeanCurve(times_s, previous_s, means, bool(run.metric.higher_is_better), is_conclusive)
+    return curves
 
 
 @lru_cache(maxsize=1)
@@ -778,6 +776,18 @@ def _running_means(rows: pd.DataFrame, nodes: pd.Series[int]) -> pd.Series[float
     return (totals["sum"] / nodes).where(known & ~rows.duplicated([*JOB, "time_s"], keep="last"))
 
 
+def collect_bounds(times: pd.DataFrame, name: str = "time_to_target") -> dict[str, npt.NDArray[np.float64]]:
+    """Return each arm's bounds on one of the ``TARGET_BOUNDS``, for the seeds whose outcome is known."""
+    groups = times.groupby("arm", observed=True, sort=True)[TARGET_BOUNDS[name]]
+    return {str(arm): seeds.dropna().to_numpy(dtype=np.float64) for arm, seeds in groups}
+
+
+def bound_time_ratios(times: pd.DataFrame, arm: str, other: str) -> npt.NDArray[np.float64]:
+    """Return the bounds of ``compute_time_ratios`` for the seeds whose outcome is known for both arms."""
+    ratios = compute_time_ratios(times, arm, other).dropna(subset=["slower"])
+    return ratios[["least", "most"]].to_numpy(dtype=np.float64)
+
+
 def compute_time_ratios(times: pd.DataFrame, arm: str, other: str) -> pd.DataFrame:
     """Return how many times longer ``arm`` took than the arm ``other`` to reach the target metric.
 
@@ -796,8 +806,7 @@ def compute_time_ratios(times: pd.DataFrame, arm: str, other: str) -> pd.DataFra
     slower = arm_times["time_s"] / other_times["time_s"].where(other_times["time_s"] > 0)
     if arm == other:
         return pd.DataFrame({"slower": slower, "least": slower, "most": slower})
-    least = (arm_times["below_s"] / other_times["time_s"]).fillna(0.0)
-    most = (arm_times["time_s"] / other_times["below_s"]).fillna(math.inf)
+    least, most = bound_ratios(*(side[TIME_BOUNDS].to_numpy() for side in (arm_times, other_times))).T
     return pd.DataFrame({"slower": slower, "least": least, "most": most})
 
 
@@ -807,17 +816,15 @@ def count_slower_seeds(times: pd.DataFrame, arm: str, other: str) -> int | None:
     Returns:
         One of three results:
 
-        * The special value 0 if ``arm`` is slower with statistical significance. The test uses a lower bound
-          on each seed's ratio of the two times (see ``compute_time_ratios``). The 95 % confidence interval of
-          this bound must lie above 1, which requires at least three seeds.
+        * The special value 0 if ``arm`` is significantly slower (see ``statistics.costs_less``).
         * Otherwise, the number of seeds that could be compared, if ``arm`` was slower with every one of them.
+          With ``MIN_SEEDS_FOR_CI`` or more seeds, this is never the result, because the test decides.
         * None if the results do not show that ``arm`` was slower.
     """
     ratios = compute_time_ratios(times, arm, other)
     ratios = ratios[ratios["slower"].notna() | (ratios["least"] >= 1) | (ratios["most"] <= 1)]
-    least, half_width = t_interval(ratios["least"].to_numpy(dtype=np.float64))
-    if least - half_width > 1:
-        return 0
+    if len(ratios) >= MIN_SEEDS_FOR_CI:
+        return 0 if exceeds_one(ratios["least"].to_numpy(dtype=np.float64)) else None
     return len(ratios) if len(ratios) and (ratios["least"] >= 1).all() else None
 
 

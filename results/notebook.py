@@ -17,7 +17,7 @@ from matplotlib.lines import Line2D
 from decentral.errors import ConfigError, format_problem, suggest_choice
 from decentral.files.names import list_files
 from decentral.results import metrics, recorded
-from decentral.results.compare import CURVE_STATISTICS, TARGETS, compare_arms, swept_values
+from decentral.results.compare import CURVE_STATISTICS, TARGET_ESTIMATES, TARGETS, compare_arms, swept_values
 from decentral.results.labels import choose_fonts, make_label
 from decentral.results.local_evaluation import describe_local_evaluation
 from decentral.results.paper_table import TableFormat, format_paper_table
@@ -122,27 +122,30 @@ class Results:
               over seeds. It is NaN with fewer than three seeds.
             * ``target``, which the arm reached between ``below_target_s`` and ``time_to_target``.
               ``time_to_target`` is infinite if the arm never reached the target.
+            * ``time_to_target_mid``, ``bytes_to_target_mid`` and ``time_ratio_mid``: the estimates that the
+              tables show. The columns that end in ``_low`` and ``_high`` hold their confidence intervals.
         """
         table = compare_arms(self.logs).astype({"arm": str}).set_index("arm")
         names = dict.fromkeys((*list_result_columns(self.logs), *CURVE_STATISTICS, *TARGETS))
         columns = [name for value in names for name in (value, f"{value}_ci") if name in table]
         swept = swept_values(self.logs, table.index)
-        return table[columns].assign(seeds=table["n"], target=table["target"], **swept)[
-            [*swept, "seeds", *columns, "target"]
-        ]
+        table = table.assign(seeds=table["n"], **swept)
+        return table[[*swept, "seeds", *columns, "target", *TARGET_ESTIMATES]]
 
-    def table(self, format: TableFormat = "latex") -> str:
+    def table(self, format: TableFormat = "latex", columns: str | list[str] | None = None) -> str:
         """Return the main table for a paper, as ``decentral report RUN --table`` prints it.
 
         The table has means with confidence intervals, significant winners in bold, and a caption.
 
         Args:
             format: ``"latex"`` or ``"markdown"``.
+            columns: the results to show, such as ``["node_avg", "node_std", "time_to_target"]``. The default
+                is the columns of the report's main table.
 
         Raises:
-            ConfigError: ``format`` is not one of the two choices.
+            ConfigError: ``format`` is not one of the two choices, or the run has no such column.
         """
-        return format_paper_table(self.logs, format)
+        return format_paper_table(self.logs, format, columns)
 
     def plot(self, score: str | None = None, over: Over = "time", axes: Axes | None = None) -> Axes:
         """Plot a metric or a field of ``node.record``, with one curve for each arm.

@@ -9,76 +9,89 @@ from typing import Literal, TypeAlias, get_args
 
 import pandas as pd
 
-from decentral.errors import ConfigError, format_problem, suggest_choice
+from decentral.errors import ConfigError, format_problem, join_with_and, suggest_choice
 from decentral.results import metrics, sweeps, tables
+from decentral.results.columns import COLUMNS, TARGET_COLUMNS
 from decentral.results.compare import (
     FINAL,
     STOPPED,
     compare_arms,
     drop_upper_bounds,
-    find_best_arms,
     is_comparable,
 )
 from decentral.results.local_evaluation import describe_local_evaluation, is_all_local
 from decentral.results.markup import CODE_POINT, escape_latex, escape_markdown
-from decentral.results.quantities import NEVER, build_quantities, format_metric_value
-from decentral.results.read import DAMAGED, NOT_TRUSTWORTHY, Run
+from decentral.results.quantities import NEVER, format_metric_value
+from decentral.results.read import DAMAGED, Run
 from decentral.results.scenarios import is_scenario
+from decentral.results.statistics import MIN_SEEDS_FOR_CI
 from decentral.results.style import evaluation_split
 from decentral.results.tables import Cell
+from decentral.results.winners import find_winners, is_trustworthy
 
 TableFormat: TypeAlias = Literal["latex", "markdown"]
 Rows: TypeAlias = list[list[Cell]]
+_Columns: TypeAlias = dict[str, tuple[str, dict[str, Cell]]]
 
 _HEADING_WIDTH = 12
 """The number of characters after which a heading continues on the next line in LaTeX."""
 
 
-def format_paper_table(run: Run, kind: TableFormat) -> str:
+def format_paper_table(run: Run, kind: TableFormat, columns: str | Sequence[str] | None = None) -> str:
     """Return the table that compares the arms of ``run``, with its caption, as LaTeX or Markdown.
 
     The rows are in the order of the experiment. A sweep has one block of rows for each scenario, and arms are
-    compared only within a block.
+    compared only within a block. ``columns`` names the results to show, as a list or separated by commas.
 
     Raises:
-        ConfigError: ``kind`` is not one of the two formats.
+        ConfigError: ``kind`` is not one of the two formats, or the run has no such columns.
     """
     if kind not in (kinds := get_args(TableFormat)):
         raise ConfigError(format_problem("format", kind, "is unknown", suggest_choice(kind, kinds)))
     compared = compare_arms(run)
-    table = tables.build_comparison_table(run, compared, tables.list_main_columns(run))
-    cells = {row[0].text: dict(zip(table.headings[1:], row[1:], strict=True)) for row in table.rows}
-    _count_unknown_times(run, cells)
+    shown = _select_columns(run, compared, columns)
+    _count_unknown_times(run, shown)
     entries, groups = _group_arms(run)
-    blocks, comparable = [], []
-    for labels in groups:
-        group = drop_upper_bounds(run, compared[compared["arm"].isin(list(labels))])
-        comparable.append(is_comparable(group))
-        winners = _find_winners(run, group, {arm: label[0] for arm, label in labels.items()})
-        blocks.append(
-            [
-                [
-                    *map(Cell, label),
-                    *(
-                        Cell(c.text, "best" if winners.get(name) == arm else "")
-                        for name, c in cells[arm].items()
-                    ),
-                ]
-                for arm, label in labels.items()
-            ]
-        )
-    headings = ["Method", *entries, *(_rename_heading(run, heading) for heading in table.headings[1:])]
+    ranked = drop_upper_bounds(run, compared)
+    blocks = [_build_block(run, labels, shown) for labels in groups]
+    comparable = [is_comparable(ranked[ranked["arm"].isin(list(labels))]) for labels in groups]
+    headings = ["Method", *entries, *(_rename_heading(run, heading) for heading, _ in shown.values())]
     caption = [
-        *_describe_values(run, compared),
+        *_describe_values(run, compared, shown),
         *filter(None, [describe_local_evaluation(run)]),
-        *_describe_bold_type(run, drop_upper_bounds(run, compared), comparable),
-        *_describe_target(run, cells),
+        *_describe_bold_type(run, ranked, comparable, shown),
+        *_describe_target(run, shown),
         *_list_caveats(run),
     ]
     if kind == "markdown":
         return _write_markdown(headings, blocks, 1 + len(entries), " ".join(caption))
     name = "-".join(re.findall("[A-Za-z0-9]+", run.name)) or "results"
     return _write_latex(headings, blocks, 1 + len(entries), " ".join(caption), f"tab:{name}")
+
+
+def _select_columns(run: Run, compared: pd.DataFrame, names: str | Sequence[str] | None) -> _Columns:
+    """Return the columns that the user has named, or those of the report's main table."""
+    if names is None:
+        return tables.build_columns(run, compared, tables.add_target_columns(tables.list_main_columns(run)))
+    if isinstance(names, str):
+        names = names.replace(",", " ").split()
+    known = [*TARGET_COLUMNS, *tables.list_result_columns(run)]
+    available = [name for name in tables.build_columns(run, compared, known) if name in known]
+    for name in names or [""]:
+        if name not in available:
+            advice = f"choose from {', '.join(available)}"
+            raise ConfigError(format_problem("columns", name, "is not a result of this run", advice))
+    return tables.build_columns(run, compared, names)
+
+
+def _build_block(run: Run, labels: dict[str, list[str]], shown: _Columns) -> Rows:
+    """Return the rows of the arms in ``labels``, with the winners among these arms in bold."""
+    winners = find_winners(run, labels)
+    rows = {arm: list(map(Cell, label)) for arm, label in labels.items()}
+    for name, (_, cells) in shown.items():
+        for arm, row in rows.items():
+            row.append(Cell(cells[arm].text, "best" if winners.get(name) == arm else ""))
+    return list(rows.values())
 
 
 def _group_arms(run: Run) -> tuple[list[str], list[dict[str, list[str]]]]:
@@ -98,54 +111,18 @@ def _group_arms(run: Run) -> tuple[list[str], list[dict[str, list[str]]]]:
     ]
 
 
-def _count_unknown_times(run: Run, cells: dict[str, dict[str, Cell]]) -> None:
-    """Add the number of seeds to each time to target in ``cells`` that is unknown for some seeds."""
-    if (target := metrics.find_target(run)) is None:
-        return
+def _count_unknown_times(run: Run, shown: _Columns) -> None:
+    """Add the number of seeds to each cost of reaching the target that is unknown for some seeds."""
     for _, row in compare_arms(run).iterrows():
         if 0 < (known := row["reached"] + row["never"]) < row["seeds"] or known > row["n"]:
-            arm_cells = cells[str(row["arm"])]
-            for heading in tables.name_target_columns(run, target.value):
-                arm_cells[heading] = Cell(f"{arm_cells[heading].text} ({known:.0f} of {row['seeds']} seeds)")
-
-
-def _is_trustworthy(run: Run) -> bool:
-    return all(fidelity.verdict != NOT_TRUSTWORTHY for fidelity in run.fidelity)
-
-
-def _find_winners(run: Run, group: pd.DataFrame, methods: dict[str, str]) -> dict[str, str]:
-    """Return the significant winner among the arms in ``group``, by the heading of each column that has one.
-
-    ``methods`` maps each arm to its name in the experiment. In a sweep, the best arm need not beat the other
-    variants of its own method, unless there is no other method.
-    """
-    if run.metric.higher_is_better is None or len(group) < 2 or not _is_trustworthy(run):
-        return {}
-
-    def find_leader(column: str, *, lowest: bool) -> tuple[str, list[str]]:
-        """Return the arm with the best mean in ``column``, and the arms that it has to beat."""
-        leader, *others = map(str, group.sort_values(column, ascending=lowest, kind="stable")["arm"])
-        return leader, [arm for arm in others if methods[arm] != methods[leader]] or others
-
-    winners = {}
-    for name in ("node_avg", "avg_model") if is_comparable(group) else ():
-        leader, rivals = find_leader(name, lowest=not run.metric.higher_is_better)
-        if find_best_arms(run, group[group["arm"].isin([leader, *rivals])]).get(name) == leader:
-            winners[build_quantities(run.metric)[name].title] = leader
-    target = metrics.find_target(run)
-    if target is not None and group["complete"].all() and not group["unfinished"].any():
-        times = metrics.time_to_target(run, target.value)
-        leader, rivals = find_leader("time_to_target", lowest=True)
-        # An arm that was infinitely slow with one seed has no mean time, and so cannot win.
-        always_reached = not group.loc[group["arm"] == leader, "never"].any()
-        if always_reached and all(metrics.count_slower_seeds(times, arm, leader) == 0 for arm in rivals):
-            winners[tables.name_target_columns(run, target.value)[0]] = leader
-    return winners
+            for name in shown.keys() & TARGET_COLUMNS:
+                _, cells = shown[name]
+                cells[row["arm"]] = Cell(f"{cells[row['arm']].text} ({known:.0f} of {row['seeds']} seeds)")
 
 
 def _rename_heading(run: Run, heading: str) -> str:
     """Return a column heading of the report in words that the reader of a paper understands."""
-    models = {"node_avg": "mean over nodes", "avg_model": "averaged model"}
+    models = {"node_avg": "mean over nodes", "avg_model": "averaged model", "node_std": "SD over nodes"}
     if is_all_local(run):
         models["node_avg"] += f", local {evaluation_split(run)} sets"
         models["avg_model"] += f", whole {evaluation_split(run)} split"
@@ -155,33 +132,36 @@ def _rename_heading(run: Run, heading: str) -> str:
     return heading[:1].upper() + heading[1:]
 
 
-def _describe_values(run: Run, compared: pd.DataFrame) -> list[str]:
+def _describe_values(run: Run, compared: pd.DataFrame, shown: _Columns) -> list[str]:
     """Return the sentences of the caption that say what was measured, and what the intervals mean."""
     finals = metrics.select_final_rows(run.evaluations)
     split = finals["split"].iloc[0] if len(finals) else evaluation_split(run)
     when = "Final" if compared["basis"].isin([FINAL, STOPPED]).all() else "Last measured"
     direction = {True: " (higher is better)", False: " (lower is better)", None: ""}
-    sentences = [f"{when} {split} {run.metric.title}{direction[run.metric.higher_is_better]} and traffic."]
+    traffic = " and traffic" if any("MB" in heading for heading, _ in shown.values()) else ""
+    sentences = [f"{when} {split} {run.metric.title}{direction[run.metric.higher_is_better]}{traffic}."]
     if set(compared["basis"]) == {STOPPED}:
-        sentences = [f"Time and traffic until the target {split} {run.metric.title}."]
+        sentences = [f"Time{traffic} until the target {split} {run.metric.title}."]
     counts = sorted(set(compared["n"]) - {0})
     if counts == [1]:
         return [*sentences, "The values come from one seed, so there are no confidence intervals."]
-    if max(counts, default=0) >= metrics.MIN_SEEDS_FOR_CI:
+    if max(counts, default=0) >= MIN_SEEDS_FOR_CI:
         seeds = f"{counts[0]} seeds" if len(counts) == 1 else "seeds"
         sentences.append(f"Values are means over {seeds} with 95 % confidence intervals (Student's t).")
-    if min(counts, default=metrics.MIN_SEEDS_FOR_CI) < metrics.MIN_SEEDS_FOR_CI:
+    if min(counts, default=MIN_SEEDS_FOR_CI) < MIN_SEEDS_FOR_CI:
         few = "two" if counts == [2] else "fewer than three"
         sentences.append(f"With {few} seeds, a cell lists the value of each seed.")
     return sentences
 
 
-def _describe_bold_type(run: Run, compared: pd.DataFrame, comparable: Sequence[bool]) -> list[str]:
+def _describe_bold_type(
+    run: Run, compared: pd.DataFrame, comparable: Sequence[bool], shown: _Columns
+) -> list[str]:
     """Return the sentences of the caption that say what bold type means, or why nothing is bold.
 
     ``comparable`` says for each block of rows whether its arms were measured in the same way.
     """
-    if not _is_trustworthy(run):
+    if not is_trustworthy(run):
         return ["The methods cannot be compared, because the emulation did not keep up with wall-clock time."]
     if run.evaluations.empty:
         return ["Nothing is bold, because no model was evaluated."]
@@ -190,15 +170,18 @@ def _describe_bold_type(run: Run, compared: pd.DataFrame, comparable: Sequence[b
     if run.metric.higher_is_better is None:
         return [f"Nothing is bold, because it is unknown whether a higher {run.metric.title} is better."]
     sentences = []
-    if compared["n"].max() < metrics.MIN_SEEDS_FOR_CI:
+    if compared["n"].max() < MIN_SEEDS_FOR_CI:
         sentences.append("Nothing is bold, because a test of significance needs at least three seeds.")
     else:
-        columns = f"{run.metric.title}{' or time' if metrics.find_target(run) else ''}"
         scope = " in the same scenario" if len(comparable) > 1 else ""
         sentences.append(
-            f"Bold marks the best {columns}{scope} if it is significantly better than that of every other "
-            "method (paired by seed, 95 % confidence, no correction for multiple comparisons)."
+            f"Bold marks the best value{scope} if it is significantly better than that of every other method "
+            "(two-sided t-tests at the 5 % level, paired by seed, each column on its own)."
         )
+        untested = [column.title for column in COLUMNS if column.name in shown and not column.is_tested]
+        if untested:
+            titles = join_with_and([f"“{_rename_heading(run, title)}”" for title in untested])
+            sentences.append(f"No test applies to {titles}.")
     if not all(comparable):
         where = " in some scenarios" if any(comparable) else ""
         sentences.append(
@@ -208,18 +191,21 @@ def _describe_bold_type(run: Run, compared: pd.DataFrame, comparable: Sequence[b
     return sentences
 
 
-def _describe_target(run: Run, cells: dict[str, dict[str, Cell]]) -> list[str]:
+def _describe_target(run: Run, shown: _Columns) -> list[str]:
     """Return the sentences of the caption that explain the time and the traffic until the target."""
-    if (target := metrics.find_target(run)) is None:
+    names = [name for name in TARGET_COLUMNS if name in shown]
+    if not names or (target := metrics.find_target(run)) is None:
         return []
     sentences = [
         f"The {tables.time_term(run)} and the traffic until the mean over nodes reaches "
-        f"{format_metric_value(run, target.value)} have intervals that cover the gap between two evaluations."
+        f"{format_metric_value(run, target.value)} have intervals that cover the gap between two "
+        "evaluations, and are compared on a logarithmic scale."
     ]
+    if "time_ratio" in shown:
+        sentences.append("Relative times are geometric means.")
     if run.target is None:
         sentences.append("This target lies 90 % of the way from the initial value to the best final value.")
-    heading = tables.name_target_columns(run, target.value)[0]
-    times = " ".join(row[heading].text for row in cells.values())
+    times = " ".join(cell.text for name in names for cell in shown[name][1].values())
     if NEVER in times:
         counted = re.search(rf"{NEVER} (in \d+ of \d+)", times)
         example = f"; “{counted[1]}” counts such seeds" if counted else ""
@@ -250,6 +236,9 @@ def _list_caveats(run: Run) -> list[str]:
         ),
         "The best of several hyperparameter values is optimistic, because it is selected on the same data.": (
             sweep_run is run and sweeps.has_hyperparameters(run)
+        ),
+        "Some of the best hyperparameters lie at the edge of their grid.": bool(
+            sweeps.warn_of_boundary_optima(run)
         ),
         "Methods that were stopped at the target have no final results.": bool(run.stopped_jobs),
         "The run is incomplete.": not run.complete,

@@ -5,15 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
-from decentral.results.metrics import MIN_SEEDS_FOR_CI, t_interval
+from decentral.results.columns import COLUMNS
 from decentral.results.read import Metric, Run
-
-Floats: TypeAlias = npt.NDArray[np.float64]
+from decentral.results.statistics import MIN_SEEDS_FOR_CI, Floats, confidence_interval, estimate_ratio
 
 DASH, MINUS = "\u2013", "\u2212"
 _HUGE = 1e15
@@ -125,20 +123,6 @@ class Quantity:
         return replace(self, decimals=decimals)
 
 
-def confidence_interval(seeds: Floats) -> tuple[float, float]:
-    """Return the center and half-width of the 95 % confidence interval of a mean over seeds.
-
-    ``seeds`` holds one value per seed, with shape (seeds, 1), or a lower and an upper bound, with shape
-    (seeds, 2). With bounds, the result covers the confidence intervals of both bounds. Both numbers are NaN
-    if there is no interval. The half-width is 0 if all seeds are equal.
-    """
-    half_width = float(np.max([t_interval(bounds)[1] for bounds in seeds.T]))
-    if math.isnan(half_width):
-        return math.nan, half_width
-    low, high = float(seeds[:, 0].mean()), float(seeds[:, -1].mean())
-    return (low + high) / 2, half_width and half_width + (high - low) / 2
-
-
 def _round_off_noise(values: Any) -> Any:
     """Round to six significant digits, which hides float32 differences due to the order of summation."""
     rounded = np.round(values, 9)
@@ -156,31 +140,41 @@ MB, SECONDS, PERCENT = Quantity("", 1e-6, digits=3), Quantity("", digits=3), Qua
 
 def build_quantities(metric: Metric) -> dict[str, Quantity]:
     """Return the display format of each result column for ``metric``, in the order of the tables."""
-    unit, scale, decimals = (" (%)", 100.0, 2) if metric.percent else ("", 1.0, 4)
-    spread = Quantity("node_std (pp)" if metric.percent else "node_std", scale, decimals)
-    metric_format = Quantity("", scale, decimals, nonnegative=metric.range[0] >= 0)
-    return {
-        "node_avg": replace(metric_format, title=f"node_avg{unit}"),
-        "avg_model": replace(metric_format, title=f"avg_model{unit}"),
-        "trained_avg": replace(metric_format, title=f"after local steps{unit}"),
-        "backdoor": Quantity("backdoor success (%)", 100.0, 1),
-        "membership": Quantity("membership inference (AUC)", decimals=3),
-        "membership_sure": replace(PERCENT, title="true positives at 1 % false positives (%)"),
-        "linked": replace(PERCENT, title="linkability (%)"),
-        "node_avg_best": replace(metric_format, title=f"best evaluation{unit}"),
-        "node_avg_last10": replace(metric_format, title=f"mean of the last ten{unit}"),
-        "node_std": spread,
-        "consensus": Quantity("consensus distance", digits=3),
-        "best": replace(metric_format, title=f"best node{unit}"),
-        "worst": replace(metric_format, title=f"worst node{unit}"),
-        "made_per_node": replace(MB, title="enqueued (MB/node)"),
-        "delivered_per_node": replace(MB, title="delivered (MB/node)"),
-        "between_hosts_per_node": replace(MB, title="delivered between hosts (MB/node)"),
-        "bytes_per_node": replace(MB, title="sent (MB/node)"),
-        "rounds": Quantity("rounds"),
-        "time_s": replace(SECONDS, title="time (s)"),
-        "wall_s": Quantity("wall-clock time (s)", decimals=1),
+    spread = Quantity("", 100.0, 2) if metric.percent else Quantity("", decimals=4)
+    formats = {
+        "metric": replace(spread, nonnegative=metric.range[0] >= 0),
+        "spread": spread,
+        "percent": PERCENT,
+        "auc": Quantity("", decimals=3),
+        "megabytes": MB,
+        "number": Quantity("", digits=3),
+        "count": Quantity(""),
+        "tenths": Quantity("", decimals=1),
     }
+    suffixes = {"metric": " (%)", "spread": " (pp)"} if metric.percent else {}
+    return {
+        column.name: replace(formats[column.unit], title=column.title + suffixes.get(column.unit, ""))
+        for column in COLUMNS
+    }
+
+
+def format_ratio(ratios: Floats) -> str:
+    """Format the bounds on each seed's ratio of two times, as in ``1.84 (1.62 to 2.09)``.
+
+    The text gives the geometric mean and its 95 % confidence interval. If there are fewer than three seeds,
+    or if all seeds have the same bounds, the text is the range of all bounds instead.
+    """
+    if not len(ratios):
+        return DASH
+    middle, low, high = estimate_ratio(ratios)
+    if math.isnan(low) or (ratios == ratios[0]).all():
+        low = ratios.min()
+        high = ratios.max()
+    elif not math.isnan(middle):
+        return f"{middle:.2f} ({low:.2f} to {high:.2f})"
+    if math.isinf(high):
+        return f"at least {low:.2f}" if low else "unknown"
+    return " to ".join(dict.fromkeys((f"{low:.2f}", f"{high:.2f}"))) if low else f"up to {high:.2f}"
 
 
 def build_difference_quantity(metric: Metric, statistic: str) -> Quantity:

@@ -29,7 +29,6 @@ from decentral.results.compare import (
     compare_arms,
     compare_pairs,
     drop_upper_bounds,
-    find_best_arms,
     is_comparable,
     rank_arms,
 )
@@ -37,15 +36,14 @@ from decentral.results.csv_text import format_csv
 from decentral.results.figures import Plot, explain_curves, list_recorded_plots, plots
 from decentral.results.headline import (
     build_headline,
-    describe_final_results,
     describe_lack_of_learning,
-    describe_traffic,
+    explain_headline,
+    list_warnings,
     summarize_for_terminal,
 )
 from decentral.results.local_evaluation import describe_local_evaluation, list_local_arms
 from decentral.results.metrics import (
     LEAKAGE,
-    MIN_SEEDS_FOR_CI,
     select_final_rows,
 )
 from decentral.results.quantities import (
@@ -64,8 +62,10 @@ from decentral.results.read import (
     read_run,
 )
 from decentral.results.servers import describe_server_traffic
+from decentral.results.statistics import MIN_SEEDS_FOR_CI
 from decentral.results.style import Format, encode_figure, evaluation_split, new_figure
 from decentral.results.tables import Cell, Table, build_comparison_table, table_from_rows
+from decentral.results.winners import find_winning_cells
 from decentral.system import CAN_FORK, count_cores
 
 FORMATS: tuple[Format, ...] = ("pdf", "png")
@@ -214,12 +214,14 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
     return _load_template().render(
         run=run,
         answer=build_headline(run),
-        sent=" ".join(filter(None, (describe_traffic(run), describe_final_results(run)))),
+        sent=explain_headline(run),
+        sampling_error=tables.describe_sampling_error(run),
         reading=explain_curves(run),
         facts=list_facts(run),
         banner=build_banner(run),
         sweep=sweeps.build_sweep_section(run),
         notes=[
+            *list_warnings(run),
             *filter(None, [describe_lack_of_learning(run), tables.describe_stopped_jobs(run)]),
             *filter(None, [describe_local_evaluation(run)]),
             *filter(None, [tables.describe_evaluation_after_training(run)]),
@@ -259,7 +261,7 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         staleness=staleness_table,
         privacy=privacy.build_privacy_table(run),
         emulation=table_from_rows(headings, emulation_rows, len(headings)) if emulation_rows else None,
-        best_is_marked=bool(find_best_arms(run, compared)),
+        best_is_marked=bool(find_winning_cells(run)),
         comparable=is_comparable(drop_upper_bounds(run, compared)) or len(compared) < 2,
         time=tables.time_term(run),
         ageless=has_pairwise_arm,
@@ -426,7 +428,10 @@ def build_paired_table(run: Run, max_arms: int = 4) -> tuple[Table | None, str]:
     }
     for name, pairs in table.groupby("statistic", sort=False):
         quantity = build_difference_quantity(run.metric, str(name))
-        css_classes = ["best" if significant else "" for significant in pairs["separated"]]
+        # Among many pairs, some intervals exclude 0 by chance. Only a winner's differences are bold.
+        winners = [arm for column, arm in find_winning_cells(run) if column == name]
+        has_winner = pairs["arm_a"].isin(winners) | pairs["arm_b"].isin(winners)
+        css_classes = ["best" if is_bold else "" for is_bold in has_winner & pairs["separated"].eq(True)]
         columns[quantity.title] = list(map(Cell, quantity.format_column(pairs["differences"]), css_classes))
     return tables.table_from_columns(columns), note
 

@@ -6,6 +6,9 @@ rate, changes the method that solves the problem.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from typing import Any
+
 _HYPERPARAMETER_TABLES = {"algorithm", "fragments", "mix", "topology", "train"}
 """The tables of an experiment file whose keys are hyperparameters."""
 _HYPERPARAMETER_KEYS = {"data.buffers", "data.exchange", "data.factors", "data.model", "run.merge_at_end"}
@@ -27,3 +30,44 @@ def is_scenario(entry: str) -> bool:
         or (key.partition(".")[0] not in _HYPERPARAMETER_TABLES and key not in _HYPERPARAMETER_KEYS)
         for key in keys
     )
+
+
+def read_swept_values(resolved: Mapping[str, Any], arm: str) -> dict[str, Any]:
+    """Return the value of each entry of the sweep in ``arm``, or None if the entry does not apply to it."""
+    variant = resolved["variants"][arm]["values"]
+    result: dict[str, Any] = {}
+    for entry in resolved["sweep"]:
+        values = [variant[key] for key in map(str.strip, entry.split(",")) if key in variant]
+        result[entry] = values[0] if len(values) == 1 else values or None
+    return result
+
+
+def map_base_arms(resolved: Mapping[str, Any]) -> dict[str, str]:
+    """Map the name of each arm that a sweep generated to the name of the original arm in the experiment."""
+    return {name: variant["arm"] for name, variant in (resolved.get("variants") or {}).items()}
+
+
+def is_sweep(resolved: Mapping[str, Any]) -> bool:
+    """Return whether the experiment in resolved.json runs some arm with several swept values."""
+    base_arms = map_base_arms(resolved)
+    return len(base_arms) > len(set(base_arms.values()))
+
+
+def group_arms(resolved: Mapping[str, Any], arms: Sequence[str]) -> list[tuple[dict[str, Any], list[str]]]:
+    """Return the swept values of each scenario, with the ``arms`` that are ranked together in it.
+
+    Without a sweep, there is one scenario. If a swept setting does not apply to an arm, the arm belongs to
+    the scenario of every value of that setting.
+    """
+    if not is_sweep(resolved):
+        return [({}, list(arms))]
+    scenarios = {}
+    for arm in arms:
+        values = read_swept_values(resolved, arm).items()
+        scenarios[arm] = {entry: value for entry, value in values if value is not None and is_scenario(entry)}
+    groups = []
+    for scenario in scenarios.values():
+        group = (scenario, [arm for arm in arms if scenarios[arm].items() <= scenario.items()])
+        if group not in groups and not any(scenario.items() < other.items() for other in scenarios.values()):
+            groups.append(group)
+    return groups

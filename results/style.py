@@ -24,9 +24,10 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import MaxNLocator
 
 from decentral.results.labels import FONT, choose_fonts, display_width, escape_mathtext, make_unique_labels
-from decentral.results.metrics import average_over_seeds, select_curve_rows
+from decentral.results.metrics import select_curve_rows
 from decentral.results.periods import describe_changes
 from decentral.results.read import Run
+from decentral.results.statistics import average_over_seeds
 
 Format: TypeAlias = Literal["png", "pdf", "svg"]
 

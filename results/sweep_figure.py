@@ -12,9 +12,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from decentral.results.labels import make_label, make_unique_labels
-from decentral.results.metrics import t_interval
 from decentral.results.quantities import format_metric_value
 from decentral.results.read import Run
+from decentral.results.statistics import estimate_cost, t_interval
 from decentral.results.style import (
     add_arm_legend,
     assign_styles,
@@ -37,7 +37,7 @@ class _Measure(NamedTuple):
 
     Attributes:
         label: the axis label.
-        seed_values: a function that returns a trial's result for each seed, in display units.
+        seed_values: a function that returns a trial's value or bounds for each seed, in display units.
         sign: 1 if larger values are better, and -1 if smaller values are better.
         missing_text: the text to show for a trial that has no finite result.
     """
@@ -55,6 +55,14 @@ class _Measure(NamedTuple):
         values = self.seed_values(trial)
         is_complete = len(values) == trial.seeds and np.isfinite(values).all()
         return float(values.mean()) if is_complete else math.nan
+
+    def half_width(self, trial: Trial) -> float:
+        """Return the half-width of the confidence interval around ``mean``, or NaN if there is none."""
+        values = self.seed_values(trial)
+        if values.ndim == 1:
+            return t_interval(values)[1]
+        estimate = estimate_cost(values)
+        return estimate.high - estimate.mid
 
     def find_best(self, candidates: Sequence[Trial]) -> Trial | None:
         """Return the candidate for which this measure has the best mean over seeds.
@@ -98,7 +106,7 @@ def plot_sweep_time_to_target(run: Run) -> Figure | None:
     label = time_label(sweep_run).replace(
         "time", f"time to {format_metric_value(sweep_run, sweep_run.target)}", 1
     )
-    return _plot_measure(sweep_run, _Measure(label, lambda trial: trial.times, -1.0, "never"))
+    return _plot_measure(sweep_run, _Measure(label, lambda trial: trial.time_bounds, -1.0, "never"))
 
 
 def plot_sweep_best_evaluation(run: Run) -> Figure | None:
@@ -207,9 +215,7 @@ def _plot_curves(run: Run, panel_specs: Sequence[tuple[_Measure, str]]) -> Figur
                         [trial for trial in arm_trials if trial.values[entry] == value]
                     )
                 ) is not None:
-                    points.append(
-                        (position, measure.mean(best_trial), t_interval(measure.seed_values(best_trial))[1])
-                    )
+                    points.append((position, measure.mean(best_trial), measure.half_width(best_trial)))
             if points:
                 x, mean, half_width = np.array(sorted(points)).T
                 line_options = {"marker": style.marker, "capsize": 2.5, "elinewidth": 0.9}

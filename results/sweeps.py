@@ -19,18 +19,17 @@ import numpy as np
 import numpy.typing as npt
 
 from decentral.errors import RunFailed
-from decentral.results.compare import FINAL, STOPPED, compare_arms, find_best_arms, summarize_jobs
+from decentral.results.compare import FINAL, STOPPED, summarize_jobs
 from decentral.results.metrics import (
     aggregate_by_round,
-    count_slower_seeds,
     find_target,
-    t_interval,
-    time_to_target,
 )
-from decentral.results.quantities import DASH, SECONDS, build_quantities, format_metric_value
+from decentral.results.quantities import DASH, SECONDS, build_quantities, format_metric_value, format_ratio
 from decentral.results.read import JOB, Run, read_run
-from decentral.results.scenarios import is_scenario
+from decentral.results.scenarios import group_arms, is_scenario, is_sweep, map_base_arms, read_swept_values
+from decentral.results.statistics import bound_ratios
 from decentral.results.tables import Cell, Table, format_setting
+from decentral.results.winners import find_winners
 
 TUNING_FOLDER = "tuning"
 """The subfolder of a run folder that holds the tuning run, which chose the hyperparameters."""
@@ -47,13 +46,14 @@ class Trial:
         name: the name that the sweep gave to this combination of the arm and the values.
         values: the value of each setting in ``[sweep]``, or None if the setting does not apply to this arm.
         scores: the final metric, averaged over the nodes, for each finished seed. It may be NaN.
-        times: the seconds needed to reach the target metric for each finished seed, or infinity if the target
-            was not reached.
+        times: for each finished seed, the time in seconds of the first evaluation that met the target, or
+            infinity if the target was not reached.
         extra_metrics: more results for each finished seed, by their column names in the run's results. These
             are the final ``node_std`` and ``consensus``, and the best evaluations ``node_avg_best`` and
             ``avg_model_best``.
         seeds: the configured number of seeds.
         nan_reason: the reason for any NaN in ``scores``: ``"diverged"`` or ``"undefined"``.
+        below_times: the time of the evaluation before each of the ``times``, or None if these are exact.
     """
 
     arm: str
@@ -64,6 +64,12 @@ class Trial:
     extra_metrics: Mapping[str, npt.NDArray[np.float64]]
     seeds: int
     nan_reason: str
+    below_times: npt.NDArray[np.float64] | None = None
+
+    @property
+    def time_bounds(self) -> npt.NDArray[np.float64]:
+        """The two times between which each finished seed reached the target, with shape (seeds, 2)."""
+        return np.column_stack([self.times if self.below_times is None else self.below_times, self.times])
 
     @property
     def mean(self) -> float:
@@ -74,7 +80,7 @@ class Trial:
     def mean_time_s(self) -> float:
         """The time to the target averaged over all seeds, or NaN if any seed did not reach the target."""
         known = len(self.times) == self.seeds and np.isfinite(self.times).all()
-        return float(self.times.mean()) if known else math.nan
+        return float(self.time_bounds.mean()) if known else math.nan
 
     @property
     def scenario(self) -> dict[str, Any]:
@@ -106,17 +112,12 @@ def find_sweep_run(run: Run) -> Run | None:
     """
     if (run.folder / TUNING_FOLDER / "manifest.json").is_file():
         return _read_tuning_run(run)
-    return run if len(run.resolved.get("variants") or {}) > len({*_base_arms(run).values()}) else None
+    return run if is_sweep(run.resolved) else None
 
 
 @lru_cache(maxsize=1)
 def _read_tuning_run(run: Run) -> Run:
     return read_run(run.folder / TUNING_FOLDER)
-
-
-def _base_arms(run: Run) -> dict[str, str]:
-    """Map the name of each arm that the sweep generated to the name of the original arm in the experiment."""
-    return {name: variant["arm"] for name, variant in (run.resolved.get("variants") or {}).items()}
 
 
 @lru_cache(maxsize=1)
@@ -130,25 +131,19 @@ def list_trials(run: Run) -> tuple[Trial, ...]:
     )
     pick_best = np.fmin if run.metric.higher_is_better is False else np.fmax
     table["avg_model_best"] = pick_best(table["avg_model_best"], table["avg_model"])  # the final evaluation
-    entries = {entry: [key.strip() for key in entry.split(",")] for entry in run.resolved["sweep"]}
     result = []
-    for name, arm in _base_arms(run).items():
+    for name, arm in map_base_arms(run.resolved).items():
         if name not in run.arms:
             continue
-        variant_values = run.resolved["variants"][name]["values"]
-        values = {}
-        for entry, keys in entries.items():
-            entry_values = [variant_values[key] for key in keys if key in variant_values]
-            values[entry] = (
-                None if not entry_values else entry_values[0] if len(entry_values) == 1 else entry_values
-            )
+        values = read_swept_values(run.resolved, name)
         variant_jobs = table[table["arm"] == name]
         ended = variant_jobs[variant_jobs["basis"].isin([FINAL, STOPPED])]
         names = ("node_avg", "time_to_target", "node_std", "consensus", "node_avg_best", "avg_model_best")
         seeds = {column: ended[column].to_numpy(dtype=np.float64) for column in names}
         scores, times = seeds.pop("node_avg"), seeds.pop("time_to_target")
         nan_reason = "diverged" if ended["nonfinite"].any() else "undefined"
-        result.append(Trial(arm, name, values, scores, times, seeds, len(variant_jobs), nan_reason))
+        below = ended["below_target_s"].to_numpy(dtype=np.float64)
+        result.append(Trial(arm, name, values, scores, times, seeds, len(variant_jobs), nan_reason, below))
     return tuple(result)
 
 
@@ -159,15 +154,11 @@ def group_by_scenario(run: Run) -> dict[str, list[Trial]]:
     group with the key "". If a swept setting does not apply to an arm, the arm's results appear in the group
     of every value of that setting.
     """
-    scenarios = [trial.scenario for trial in list_trials(run)]
-    groups: dict[str, list[Trial]] = {}
-    for number, scenario in enumerate(scenarios):
-        if scenario in scenarios[:number]:
-            continue
-        if not any(scenario != other and scenario.items() <= other.items() for other in scenarios):
-            matching = [trial for trial in list_trials(run) if trial.scenario.items() <= scenario.items()]
-            groups[format_assignments(scenario)] = matching
-    return groups
+    trials = {trial.name: trial for trial in list_trials(run)}
+    return {
+        format_assignments(scenario): [trials[arm] for arm in arms]
+        for scenario, arms in group_arms(run.resolved, list(trials))
+    }
 
 
 def find_best_trials(run: Run, candidates: Sequence[Trial]) -> dict[str, Trial]:
@@ -206,25 +197,13 @@ def has_hyperparameters(run: Run) -> bool:
 
 
 def find_significant_winner(run: Run, candidates: Sequence[Trial]) -> Trial | None:
-    """Return the one sweep result in ``candidates`` that is significantly better than all the others.
+    """Return the one sweep result in ``candidates`` that is significantly better than its rivals.
 
     Return None if no candidate wins with statistical significance. If jobs were stopped at the target, the
     candidates are compared by their time to the target. Upper bounds are ignored.
     """
-    candidates = [trial for trial in candidates if trial.name not in run.upper_bounds]
-    if run.stopped_jobs and run.target is not None:
-        times = time_to_target(run, run.target)
-        for trial in candidates:
-            others = [other.name for other in candidates if other is not trial]
-            if (
-                others
-                and not math.isnan(trial.mean_time_s)
-                and all(count_slower_seeds(times, other, trial.name) == 0 for other in others)
-            ):
-                return trial
-        return None
-    table = compare_arms(run)
-    name = find_best_arms(run, table[table["arm"].isin([trial.name for trial in candidates])]).get("node_avg")
+    winners = find_winners(run, [trial.name for trial in candidates])
+    name = winners.get("time_to_target" if run.stopped_jobs else "node_avg")
     return next((trial for trial in candidates if trial.name == name), None)
 
 
@@ -284,7 +263,7 @@ def build_panels(run: Run) -> list[Panel]:
     """
     if find_sweep_run(run) is not run:
         return []
-    arms = {name: arm for name, arm in _base_arms(run).items() if name in run.arms}
+    arms = {name: arm for name, arm in map_base_arms(run.resolved).items() if name in run.arms}
     has_one_arm = len({*arms.values()}) == 1
     first_keys = [key.strip() for key in next(iter(run.resolved["sweep"])).split(",")]
 
@@ -408,6 +387,12 @@ def describe_boundary_optima(run: Run) -> list[str]:
     return [f"{_describe_scope(scenarios, len(groups))}{message}" for message, scenarios in warnings.items()]
 
 
+def warn_of_boundary_optima(run: Run) -> list[str]:
+    """Return the warnings of ``describe_boundary_optima`` as sentences, for a sweep or a tuned ``run``."""
+    sweep_run = find_sweep_run(run)
+    return [] if sweep_run is None else [f"{line}." for line in describe_boundary_optima(sweep_run)]
+
+
 def _describe_scope(scenarios: Sequence[str], total: int) -> str:
     """Return the start of a report sentence that says in which scenarios of a sweep a finding holds.
 
@@ -435,7 +420,7 @@ def build_sweep_table(run: Run) -> Table:
     """
     by_time, highlighted = bool(run.stopped_jobs), _find_highlighted_trials(run)
     quantity = SECONDS if by_time else build_quantities(run.metric)["node_avg"]
-    results = {trial: trial.times if by_time else trial.scores for trial in list_trials(run)}
+    results = {trial: trial.time_bounds if by_time else trial.scores for trial in list_trials(run)}
     texts = dict(zip(results, quantity.format_column(results.values()), strict=True))
     cells = {}
     for trial, text in texts.items():
@@ -501,8 +486,7 @@ def build_slowdown_table(run: Run) -> Table | None:
 def format_slowdown(trial: Trial, baseline: Trial) -> str:
     """Format how many times longer ``trial`` took than ``baseline`` to reach the target metric.
 
-    An example is ``1.84 (1.62 to 2.09)``. The first number is the geometric mean of the ratio over the seeds.
-    The parentheses hold its 95 % confidence interval, which is computed from the logarithms of the ratios.
+    An example is ``1.84 (1.62 to 2.09)``. See ``quantities.format_ratio``.
     """
     if not len(trial.times) == len(baseline.times) == trial.seeds == baseline.seeds:
         return DASH
@@ -512,9 +496,7 @@ def format_slowdown(trial: Trial, baseline: Trial) -> str:
         return f"never in {np.isinf(trial.times).sum()} of {trial.seeds}"
     if not (np.all(trial.times > 0) and np.all(baseline.times > 0)):
         return DASH
-    mean, half_width = t_interval(np.log(trial.times / baseline.times))
-    low, high = math.exp(mean - half_width), math.exp(mean + half_width)
-    return f"{math.exp(mean):.2f}" + ("" if math.isnan(half_width) else f" ({low:.2f} to {high:.2f})")
+    return format_ratio(bound_ratios(trial.time_bounds, baseline.time_bounds))
 
 
 def format_swept_value(value: Any) -> str:
@@ -534,7 +516,7 @@ def _build_slowdown_section(run: Run) -> tuple[str, Table] | None:
     heading = (
         f"The next table shows each arm's time to {format_metric_value(run, target.value)}, "
         f"divided by the time of the baseline {list_trials(run)[0].arm}. Each cell is the geometric mean "
-        "over seeds, with its 95 % confidence interval. "
+        "over seeds, with its 95 % confidence interval, which also covers the gaps between evaluations. "
         f"{target.origin}"
     )
     return heading, slowdowns
@@ -565,7 +547,7 @@ def build_sweep_section(run: Run) -> Section | None:
     criterion = f"final {metric}, averaged over the nodes and over seeds {seeds}"
     if sweep_run.stopped_jobs and sweep_run.target is not None:
         criterion = (
-            f"time in seconds of the first evaluation with the target {metric} of "
+            f"time in seconds to the target {metric} of "
             f"{format_metric_value(sweep_run, sweep_run.target)}, averaged over seeds {seeds}. Jobs were "
             "stopped at the target, so their final results cannot be compared"
         )

@@ -10,6 +10,7 @@ many messages a node can send at once, and how the duration of a training round 
 from __future__ import annotations
 
 import json
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from decentral.results.columns import COLUMNS, TARGET_COLUMNS
 from decentral.results.compare import (
     END_RESULTS,
     FINAL,
@@ -26,18 +28,19 @@ from decentral.results.compare import (
     STATISTICS,
     STOPPED,
     compare_arms,
-    find_best_arms,
+    find_fastest_arm,
     rank_arms,
     select_counted_jobs,
     summarize_jobs,
 )
 from decentral.results.metrics import (
-    MIN_SEEDS_FOR_CI,
+    TARGET_BOUNDS,
     UNIFORM,
     UNLIMITED,
     average_link_counters,
-    compute_time_ratios,
-    count_slower_seeds,
+    bound_time_ratios,
+    collect_bounds,
+    find_evaluation_subset,
     find_round_ranges,
     find_target,
     select_curve_rows,
@@ -59,21 +62,20 @@ from decentral.results.quantities import (
     build_quantities,
     format_metric_value,
     format_range,
+    format_ratio,
     format_scaled,
 )
 from decentral.results.read import DROPS, JOB, NODE, NOT_TRUSTWORTHY, Run
+from decentral.results.statistics import MIN_SEEDS_FOR_CI, estimate_sampling_error
+from decentral.results.winners import find_winning_cells
 
 MIN_CURVE_POINTS = 5
 """The report warns about learning curves with fewer evaluations than this."""
 
 
 TERMINAL_WIDTH = 120
-# The terminal's columns in order of importance. If the table is too wide, the last ones are omitted.
-_PRIORITY = (
-    *("node_avg", "backdoor", "membership", "linked", "avg_model", "time_to_target"),
-    *("bytes_per_node", "delivered_per_node", "node_std"),
-    *("time_s", "wall_s", "rounds", "consensus", "best", "worst"),
-)
+_RELATIVE_DEVIATIONS = {"mse": math.sqrt(2), "rmse": math.sqrt(1 / 2), "mae": math.sqrt(math.pi / 2 - 1)}
+"""The relative standard error of a metric times the root of the number of samples, for normal errors."""
 
 
 def list_result_columns(run: Run) -> list[str]:
@@ -89,10 +91,8 @@ def format_target_times(times: pd.DataFrame, unit: Quantity = SECONDS) -> dict[s
     evaluations, so a text gives the times of both, as in ``0.40 to 0.73``. Seeds for which the time is
     unknown are omitted.
     """
-    known = times.dropna(subset=["time_s"])
-    arms = [str(arm) for arm in times["arm"].unique()]
-    rows = [known.loc[known["arm"] == arm, ["below_s", "time_s"]].to_numpy(dtype=np.float64) for arm in arms]
-    return dict(zip(arms, unit.format_column(rows), strict=True))
+    bounds = collect_bounds(times)
+    return dict(zip(bounds, unit.format_column(bounds.values()), strict=True))
 
 
 def format_target_costs(run: Run, target: float) -> tuple[dict[str, str], dict[str, str]]:
@@ -107,26 +107,8 @@ def format_target_costs(run: Run, target: float) -> tuple[dict[str, str], dict[s
 
 
 def format_time_ratios(times: pd.DataFrame, fastest: str) -> dict[str, str]:
-    """Format how many times longer each arm took to reach the target metric than the arm ``fastest``.
-
-    Only the seeds with which both arms reached the target are used.
-    """
-    arms = [str(arm) for arm in times["arm"].unique()]
-    all_ratios = {arm: compute_time_ratios(times, arm, fastest) for arm in arms}
-    finite_ratios = {arm: ratios[np.isfinite(ratios["slower"])] for arm, ratios in all_ratios.items()}
-    # If the fastest arm met the target at its first evaluation, the ratio has no upper bound.
-    open_ended = {arm for arm, ratios in finite_ratios.items() if np.isinf(ratios["most"]).any()}
-    rows = [ratios[["least", "most"][: 1 + (arm not in open_ended)]] for arm, ratios in finite_ratios.items()]
-    cells = Quantity("", decimals=2).format_column(row.to_numpy(dtype=np.float64) for row in rows)
-    texts = {}
-    for arm, cell in zip(arms, cells, strict=True):
-        known, shared = int(all_ratios[arm]["slower"].notna().sum()), len(finite_ratios[arm])
-        texts[arm] = f"at least {cell}" if arm in open_ended else cell
-        if 0 < shared < known:
-            texts[arm] += f" ({shared} of {known} seeds)"
-        if shared and arm != fastest and count_slower_seeds(times, arm, fastest) is None:
-            texts[arm] = "order unknown"
-    return texts
+    """Format how many times longer each arm took to reach the target metric than the arm ``fastest``."""
+    return {arm: format_ratio(bound_time_ratios(times, arm, fastest)) for arm in collect_bounds(times)}
 
 
 def describe_basis(row: pd.Series) -> str:
@@ -207,6 +189,25 @@ def describe_few_evaluations(run: Run) -> str:
     return f"The nodes were evaluated only {count}, so the curves are coarse{advice}."
 
 
+def describe_sampling_error(run: Run) -> str:
+    """Return a note on the sampling error of curves that use a subset of the samples, or else ""."""
+    if (sizes := find_evaluation_subset(run)) is None:
+        return ""
+    start = f"With each seed, the curves use {sizes[0]:,} of the {sizes[1]:,} samples."
+    target = find_target(run)
+    level = target.value if target else compare_arms(run)["node_avg"].mean()
+    if run.metric.percent:
+        level = level if 0 < level < 1 else 0.5
+        error = estimate_sampling_error(math.sqrt(level * (1 - level)), *sizes)
+        size = f"up to ±{100 * error:.2g} percentage points"
+    elif run.metric.name in _RELATIVE_DEVIATIONS and level > 0:
+        error = estimate_sampling_error(level * _RELATIVE_DEVIATIONS[run.metric.name], *sizes)
+        size = f"about ±{error:.2g} if prediction errors are normally distributed"
+    else:
+        return f"{start} The sampling error of {run.metric.title} on this subset is unknown."
+    return f"{start} At {format_metric_value(run, level)}, their sampling error is {size} (95 % confidence)."
+
+
 def format_result_column(run: Run, table: pd.DataFrame, name: str) -> list[str]:
     """Format one result column, such as the accuracy, as one text per arm in ``table``.
 
@@ -217,10 +218,18 @@ def format_result_column(run: Run, table: pd.DataFrame, name: str) -> list[str]:
     return build_quantities(run.metric)[name].format_column(rows)
 
 
+def _list_terminal_columns() -> list[str]:
+    """Return the names of the columns that the terminal may show, starting with the most important one."""
+    places = {column.name: column.terminal for column in COLUMNS if column.terminal is not None}
+    names = sorted(places, key=places.__getitem__)
+    names.insert(names.index("avg_model") + 1, "time_to_target")
+    return names
+
+
 def build_terminal_table(run: Run, width: int = TERMINAL_WIDTH) -> tuple[list[str], list[list[str]]]:
     """Return the headings and rows of the table that compares the arms in the terminal, best arm first.
 
-    A value that is significantly better than all others ends in ``*`` (see ``compare.find_best_arms``). The
+    A value that is significantly better than all others ends in ``*`` (see ``winners.find_winners``). The
     last column warns if an arm is incomplete, has no final evaluation or has unreliable results.
 
     Args:
@@ -231,20 +240,18 @@ def build_terminal_table(run: Run, width: int = TERMINAL_WIDTH) -> tuple[list[st
     """
     formats = build_quantities(run.metric)
     table = rank_arms(run, compare_arms(run))
-    best = find_best_arms(run, table)
-    columns: dict[str, list[str]] = {}
-    for name in list_result_columns(run):
-        if _is_empty_after_stop(table, name):
-            continue
-        marks = [" *" if best.get(name) == arm else "" for arm in table["arm"]]
-        cells = [
-            cell + mark for cell, mark in zip(format_result_column(run, table, name), marks, strict=True)
-        ]
-        columns[name] = [_shorten_heading(formats[name].title), *cells]
+    columns = {
+        name: [_shorten_heading(formats[name].title), *format_result_column(run, table, name)]
+        for name in list_result_columns(run)
+        if not _is_empty_after_stop(table, name)
+    }
     if target := find_target(run):
         times = format_target_times(time_to_target(run, target.value))
         heading = f"time to {format_metric_value(run, target.value)} (s)"
         columns["time_to_target"] = [heading, *(times.get(arm, DASH) for arm in table["arm"])]
+    for name, arm in find_winning_cells(run):
+        if name in columns:
+            columns[name][1 + list(table["arm"]).index(arm)] += " *"
     if clock_name(run).startswith("virtual"):
         columns["time_s"][0] = "emulated (s)"
     fixed = [
@@ -253,7 +260,7 @@ def build_terminal_table(run: Run, width: int = TERMINAL_WIDTH) -> tuple[list[st
         ["complete", *(_describe_completeness(run, row) for _, row in table.iterrows())],
     ]
     kept: list[str] = []
-    for name in _PRIORITY:
+    for name in _list_terminal_columns():
         if name in columns and (
             not kept or _table_width([*fixed, *(columns[k] for k in [*kept, name])]) <= width
         ):
@@ -400,43 +407,82 @@ def build_comparison_table(run: Run, compared: pd.DataFrame, names: Sequence[str
     mean over seeds with its confidence interval. The best arm is highlighted if its lead is statistically
     significant. These columns are added when they apply:
 
-    * The time and the traffic needed to reach the target value of the metric.
+    * The time and the traffic needed to reach the target, if ``names`` includes ``node_avg``.
     * The number of seeds, if some seeds are missing.
     * When each arm was measured, if some arm has no final evaluation.
     """
-    formats = build_quantities(run.metric)
-    best = find_best_arms(run, compared)
-    round_ranges = find_round_ranges(run)
-    columns: dict[str, Sequence[str | Cell]] = {"arm": list(map(str, compared["arm"]))}
-    if (compared["n"] < compared["seeds"]).any():
-        columns["seeds"] = [
-            Cell(f"{row['n']} of {row['seeds']}", "warn" if row["n"] < row["seeds"] else "")
-            for _, row in compared.iterrows()
-        ]
-    for name in names:
-        if name == "node_avg" and (target := find_target(run)):
-            costs = format_target_costs(run, target.value)
-            for heading, texts in zip(name_target_columns(run, target.value), costs, strict=True):
-                columns[heading] = [texts.get(str(arm), DASH) for arm in compared["arm"]]
-        if _is_empty_after_stop(compared, name):
-            continue
-        cells = []
-        for mean, (_, row) in zip(
-            format_result_column(run, compared, name), compared.iterrows(), strict=True
-        ):
-            low, high = round_ranges.get(str(row["arm"]), (0, 0))
-            show_range = name == "rounds" and row["basis"] == FINAL and low < high
-            text = f"{low}{DASH}{high}" if show_range else mean
-            diverged = name == "node_avg" and row["nonfinite"]
-            css_class = "best" if best.get(name) == row["arm"] else ""
-            cells.append(Cell(describe_divergence(row), "warn") if diverged else Cell(text, css_class))
-        columns[formats[name].title] = cells
-    if (compared["basis"] != FINAL).any():
-        columns["measured at"] = [
-            Cell(_describe_arm_basis(run, row), "" if row["basis"] == FINAL else "warn")
-            for _, row in compared.iterrows()
+    winners = find_winning_cells(run)
+    columns = {"arm": [Cell(str(arm)) for arm in compared["arm"]]}
+    for name, (heading, cells) in build_columns(run, compared, add_target_columns(names)).items():
+        columns[heading] = [
+            Cell(cell.text, "best") if (name, arm) in winners else cell for arm, cell in cells.items()
         ]
     return table_from_columns(columns)
+
+
+def add_target_columns(names: Sequence[str]) -> list[str]:
+    """Return ``names`` after the time and the traffic until the target, if ``node_avg`` is among them."""
+    return [*TARGET_BOUNDS, *names] if "node_avg" in names else list(names)
+
+
+def build_columns(
+    run: Run, compared: pd.DataFrame, names: Sequence[str]
+) -> dict[str, tuple[str, dict[str, Cell]]]:
+    """Return the heading of each column in ``names`` and its cell for each arm, without marking winners.
+
+    Columns for which the run has no values are left out. ``seeds`` and ``basis`` are added if they warn.
+    """
+    rows = {str(row["arm"]): row for _, row in compared.iterrows()}
+    columns = {}
+    if (compared["n"] < compared["seeds"]).any():
+        cells = {
+            arm: Cell(f"{row['n']} of {row['seeds']}", "warn" if row["n"] < row["seeds"] else "")
+            for arm, row in rows.items()
+        }
+        columns["seeds"] = "seeds", cells
+    for name in names:
+        if name in TARGET_COLUMNS:
+            if column := _format_target_column(run, name):
+                heading, texts = column
+                columns[name] = heading, {arm: Cell(texts.get(arm, DASH)) for arm in rows}
+        elif not _is_empty_after_stop(compared, name):
+            columns[name] = build_quantities(run.metric)[name].title, _build_cells(run, compared, name)
+    if (compared["basis"] != FINAL).any():
+        cells = {
+            arm: Cell(_describe_arm_basis(run, row), "" if row["basis"] == FINAL else "warn")
+            for arm, row in rows.items()
+        }
+        columns["basis"] = "measured at", cells
+    return columns
+
+
+def _format_target_column(run: Run, name: str) -> tuple[str, dict[str, str]] | None:
+    """Return the heading of one of the ``TARGET_COLUMNS`` and its texts by arm, or None if it has none."""
+    if (target := find_target(run)) is None:
+        return None
+    if name in TARGET_BOUNDS:
+        index = list(TARGET_BOUNDS).index(name)
+        return name_target_columns(run, target.value)[index], format_target_costs(run, target.value)[index]
+    if (fastest := find_fastest_arm(run, target.value)) is None:
+        return None
+    ratios = format_time_ratios(time_to_target(run, target.value), fastest)
+    return f"time relative to {fastest}", ratios | dict.fromkeys(run.upper_bounds, "not ranked")
+
+
+def _build_cells(run: Run, compared: pd.DataFrame, name: str) -> dict[str, Cell]:
+    """Return each arm's cell in the result column ``name``."""
+    round_ranges = find_round_ranges(run) if name == "rounds" else {}
+    cells = {}
+    for mean, (_, row) in zip(format_result_column(run, compared, name), compared.iterrows(), strict=True):
+        arm = str(row["arm"])
+        low, high = round_ranges.get(arm, (0, 0))
+        if name == "node_avg" and row["nonfinite"]:
+            cells[arm] = Cell(describe_divergence(row), "warn")
+        elif row["basis"] == FINAL and low < high:
+            cells[arm] = Cell(f"{low}{DASH}{high}")
+        else:
+            cells[arm] = Cell(mean)
+    return cells
 
 
 def build_target_table(run: Run) -> tuple[Table | None, str]:
@@ -458,10 +504,10 @@ def build_target_table(run: Run) -> tuple[Table | None, str]:
     seed_texts = pd.Series(
         [f"{seed}: {cell}" for seed, cell in zip(times["seed"], cells, strict=True)], times.index
     )
-    fastest = table["fastest"].iloc[0]
-    ratios = format_time_ratios(times, str(fastest)) | dict.fromkeys(run.upper_bounds, "not ranked")
+    ratio_heading, ratios = _format_target_column(run, "time_ratio") or ("", {})
+    table = table.merge(compare_arms(run)[["arm", "time_to_target_mid"]], on="arm")
     rows = []
-    for _, row in table.sort_values("time_s", kind="stable").iterrows():
+    for _, row in table.sort_values("time_to_target_mid", kind="stable").iterrows():
         arm = str(row["arm"])
         css_class = "warn" if row["never"] > 0 else ""
         rows.append(
@@ -470,7 +516,7 @@ def build_target_table(run: Run) -> tuple[Table | None, str]:
                 Cell(time_texts[arm], css_class),
                 Cell(f"{row['reached']} of {row['n']}", css_class),
                 *([Cell(str(row["unfinished"]) if row["unfinished"] else DASH)] if has_unfinished else []),
-                *([Cell(ratios[arm])] if fastest else []),
+                *([Cell(ratios[arm])] if ratios else []),
                 Cell("; ".join(seed_texts[times["arm"] == arm])),
             ]
         )
@@ -479,7 +525,7 @@ def build_target_table(run: Run) -> tuple[Table | None, str]:
         f"time to {format_metric_value(run, target.value)} (s)",
         "seeds that reached it",
         *(["unfinished seeds"] if has_unfinished else []),
-        *([f"time relative to {fastest}"] if fastest else []),
+        *([ratio_heading] if ratios else []),
         "time per seed (s)",
     ]
     return Table(headings, rows), target.origin

@@ -79,6 +79,12 @@ def report(
         Literal["latex", "markdown"] | None,
         typer.Option(help="Print only the main table in this format, ready for a paper."),
     ] = None,
+    columns: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAMES", help="The columns of --table, such as node_avg,node_std,time_to_target."
+        ),
+    ] = None,
 ) -> None:
     """Write or rewrite the report of a run, or print its main table for a paper."""
     from decentral.launch.run_folder.folder import resolve_run_folder
@@ -87,6 +93,8 @@ def report(
     from decentral.results.read import read_run
     from decentral.results.report import write_report
 
+    if columns is not None and table is None:
+        raise ConfigError("--columns selects the columns of a table; add --table latex or --table markdown")
     folder = resolve_run_folder(folder, out)
     run = read_run(folder) if table and not figures else write_report(folder, figures)
     if decentralizepy is not None:
@@ -95,7 +103,7 @@ def report(
         for note in export_decentralizepy(folder, decentralizepy):
             typer.echo(f"export: {note}", err=True)
     if table:
-        typer.echo(format_paper_table(run, table))
+        typer.echo(format_paper_table(run, table, columns))
     else:
         show_summary(folder, summarize_for_terminal(run))
 

@@ -26,7 +26,7 @@ def make_evaluations(times: dict[int, list[tuple[float, float]]]) -> pd.DataFram
         seed=1, split="test", final=False, samples=1.0, test_loss=0.0, trained_score=np.nan, made_bytes=np.nan
     )
     arms = pd.Categorical(["mosaic"] * len(rows), ["mosaic", "el"], ordered=True)
-    return mark_undefined(frame.assign(arm=arms))
+    return mark_undefined(frame.assign(arm=arms, instant=False))
 
 
 def with_evaluations(run: Run, frame: pd.DataFrame, nodes: int) -> Run:

@@ -131,8 +131,8 @@ def test_time_ratio_is_a_geometric_mean_with_a_confidence_interval() -> None:
     def trial(*times: float, seeds: int = 3) -> Trial:
         return Trial("arm", "arm", {}, np.zeros(len(times)), np.array(times), {}, seeds, "diverged")
 
-    assert format_slowdown(trial(4.0, 2.0, 6.0), trial(2.0, 1.0, 3.0)) == "2.00 (2.00 to 2.00)"
-    assert format_slowdown(trial(1.0, 4.0, seeds=2), trial(2.0, 2.0, seeds=2)) == "1.00"
+    assert format_slowdown(trial(4.0, 2.0, 6.0), trial(2.0, 1.0, 3.0)) == "2.00"
+    assert format_slowdown(trial(1.0, 4.0, seeds=2), trial(2.0, 2.0, seeds=2)) == "0.50 to 2.00"
     # The logarithms of 1, 2 and 4 have mean and standard deviation 0.693. The half-width of the confidence
     # interval is 4.303 / sqrt(3) standard deviations.
     assert format_slowdown(trial(1.0, 2.0, 4.0), trial(1.0, 1.0, 1.0)) == "2.00 (0.36 to 11.19)"

@@ -19,7 +19,6 @@ from decentral.results.compare import (
     collect_final_metrics,
     compare_arms,
     compare_pairs,
-    find_best_arms,
     summarize_jobs,
 )
 from decentral.results.notebook import Results
@@ -27,6 +26,7 @@ from decentral.results.quantities import DASH, Quantity
 from decentral.results.read import Run, read_run
 from decentral.results.report import build_paired_table, render_report
 from decentral.results.tables import Cell, build_terminal_table
+from decentral.results.winners import find_best_arms
 from tests.support import evaluation_times
 from tests.support.synthetic_run import LogEvent, SyntheticArm, SyntheticRun, edit
 
@@ -359,7 +359,8 @@ def test_privacy_attack_metrics_appear_only_if_they_were_logged(tmp_path: Path) 
     run = read_run(tmp_path / "run")
     table = build_summary(run)
     added = [f"{name}{suffix}" for name in attack_metrics for suffix in ("", "_ci")]
-    assert [*table] == [*before, *added]
+    end = [*before].index("never") + 1
+    assert [*table] == [*before.columns[:end], *added, *before.columns[end:]]
     (mosaic,) = table.query("row == 'arm' and arm == 'mosaic'")[[*attack_metrics]].to_dict("records")
     assert mosaic == pytest.approx(attack_metrics)
     assert table.query("arm == 'el'")[added].isna().all(axis=None)

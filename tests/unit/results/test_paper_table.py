@@ -21,8 +21,12 @@ from typer.testing import CliRunner
 
 from decentral.errors import ConfigError
 from decentral.launch.cli import app
+from decentral.results.compare import compare_arms
+from decentral.results.headline import summarize_for_terminal
 from decentral.results.markup import escape_latex
 from decentral.results.notebook import Results
+from decentral.results.report import render_report
+from decentral.results.tables import build_comparison_table
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 GOOD = SyntheticArm(name="good", level=0.8, period_s=0.1)
@@ -75,7 +79,7 @@ def test_cells_are_means_with_intervals_and_the_winner_is_bold(tmp_path: Path) -
     assert rows[1]["Time to 50 % (s)"] == "<strong>0.50 to 1.00</strong>"
     assert "strong" not in str(rows[0])
     assert "means over 3 seeds with 95 % confidence intervals" in caption
-    assert "Bold marks the best accuracy or time if it is significantly better" in caption
+    assert "Bold marks the best value if it is significantly better" in caption
 
 
 def test_the_lowest_value_wins_if_lower_is_better(tmp_path: Path) -> None:
@@ -204,3 +208,39 @@ def test_the_command_prints_only_the_table(tmp_path: Path, kind: Any) -> None:
 def test_an_unknown_format_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="did you mean latex"):
         write(tmp_path, GOOD).table("tex")  # type: ignore[arg-type]
+
+
+@pytest.mark.slow
+def test_the_user_chooses_the_columns(tmp_path: Path) -> None:
+    results = write(tmp_path / "run", GOOD, POOR)
+    command = ["report", str(results.folder), "--columns", "worst, rounds"]
+    text = CliRunner().invoke(app, [*command, "--table", "markdown"]).output
+    assert text == results.table("markdown", ["worst", "rounds"]) + "\n"
+    headings, _, good = ([cell.strip() for cell in line.split("|")[1:-1]] for line in text.split("\n")[:3])
+    assert headings == ["Method", "Worst node (%)", "Rounds"]
+    assert good[1] == f"**{100 * GOOD.score(0, 2, 20, seed=2):.2f} ± {stats.t.ppf(0.975, 2) / 3**0.5:.2f}**"
+    assert "No test applies to “Rounds”." in text
+    assert "traffic" not in text
+    assert "add --table latex" in " ".join(CliRunner().invoke(app, command).output.split())
+    for names in (["backdoor"], []):
+        with pytest.raises(ConfigError, match="is not a result of this run; choose from time_to_target, "):
+            results.table("latex", names)
+
+
+@pytest.mark.slow
+def test_a_best_value_at_the_edge_of_the_grid_is_a_warning_everywhere(tmp_path: Path) -> None:
+    results = write_sweep(tmp_path / "run", "train.lr", {("a", 0.1): 0.6, ("a", 0.2): 0.8})
+    warning = "a is best with the largest train.lr that was tried, 0.2"
+    assert f"\nWARNING: {warning}" in summarize_for_terminal(results.logs)[2]
+    assert warning in render_report(results.logs, ()).partition("Before you compare the arms")[2][:300]
+    assert "at the edge of their grid" in results.table()
+
+
+@pytest.mark.slow
+def test_the_report_and_the_paper_mark_the_same_winners_in_each_scenario(tmp_path: Path) -> None:
+    levels = {("a", 8): 0.9, ("a", 16): 0.6, ("b", 8): 0.8, ("b", 16): 0.7}
+    results = write_sweep(tmp_path / "run", "nodes", levels)
+    table = build_comparison_table(results.logs, compare_arms(results.logs), ["avg_model"])
+    assert [arm.text for arm, cell in table.rows if cell.look == "best"] == ["a 8", "b 16"]
+    bold = re.findall(r"(\w) +\| (\d+) +\| +\*\*", results.table("markdown", "avg_model"))
+    assert bold == [("a", "8"), ("b", "16")]

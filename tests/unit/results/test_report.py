@@ -28,6 +28,7 @@ FIGURES = {
     "score_rounds",
     "score_time",
     "time_to_target",
+    "time_to_each_target",
     "score_bytes",
     "spread_rounds",
     "final_distribution",
@@ -162,7 +163,7 @@ UNUSUAL_RUNS: dict[str, tuple[SyntheticRun, set[str]]] = {
     # Before the first round there is neither training loss nor traffic to draw.
     "nothing finished": (
         SyntheticRun(seeds=(1,), stop={("mosaic", 1): 0, ("el", 1): 0}, state="failed"),
-        FIGURES - {"time_to_target", "score_bytes"},
+        FIGURES - {"time_to_target", "time_to_each_target", "score_bytes"},
     ),
     "nothing started": (
         SyntheticRun(seeds=(1,), absent=(("mosaic", 1), ("el", 1)), state="failed"),
@@ -246,7 +247,10 @@ def test_report_ranks_arms_and_states_traffic_and_graph(tmp_path: Path) -> None:
     slow = SyntheticArm(name="slow", period_s=1.0, settings={"topology": {"name": "ring", "settings": {}}})
     fast = SyntheticArm(name="fast", settings={"topology": {"name": "regular", "settings": {"degree": 4}}})
     run = read_run(SyntheticRun(arms=(slow, fast), target=0.5).write(tmp_path / "run"))
-    assert describe_traffic(run) == "By then, fast had sent 10 to 20 MB per node."
+    assert describe_traffic(run) == (
+        "By then, fast had sent 10.0 to 20.0 MB per node. No arm needed significantly less traffic than all "
+        "the others."
+    )
     assert dict(list_facts(run))["graph"] == "ring (slow); regular: degree 4 (fast)"
     rows = Page(render_report(run, ())).text
     assert rows.index("fast") < rows.index("slow")

@@ -12,9 +12,15 @@ import pandas as pd
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from scipy import stats
 
 from decentral.results.compare import build_summary, compare_arms, summarize_jobs
-from decentral.results.headline import build_headline, describe_final_results, summarize_for_terminal
+from decentral.results.headline import (
+    build_headline,
+    describe_final_results,
+    explain_headline,
+    summarize_for_terminal,
+)
 from decentral.results.metrics import (
     aggregate_on_grid,
     compute_time_ratios,
@@ -22,10 +28,13 @@ from decentral.results.metrics import (
     summarize_time_to_target,
     time_to_target,
 )
-from decentral.results.read import Run, read_run
+from decentral.results.paper_table import format_paper_table
+from decentral.results.read import Metric, Run, read_run
 from decentral.results.report import render_report
 from decentral.results.tables import build_target_table, build_terminal_table, format_target_times
+from decentral.results.target_levels import tabulate_level_times
 from tests.support.evaluation_times import make_evaluations, with_evaluations
+from tests.support.paths import ROOT
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit
 
 
@@ -228,13 +237,13 @@ def test_no_speedup_is_claimed_within_one_evaluation_interval(tmp_path: Path) ->
     shown, _ = build_target_table(run)
     assert shown is not None
     assert [[cell.text for cell in row] for row in shown.rows] == [
-        ["a", "1.25 to 2.50, 1.25 to 2.50", "2 of 2", "1.00, 1.00", "1: 1.25 to 2.50; 2: 1.25 to 2.50"],
-        ["b", "1.25 to 2.50, 1.25 to 2.50", "2 of 2", "order unknown", "1: 1.25 to 2.50; 2: 1.25 to 2.50"],
+        ["a", "1.25 to 2.50, 1.25 to 2.50", "2 of 2", "1.00", "1: 1.25 to 2.50; 2: 1.25 to 2.50"],
+        ["b", "1.25 to 2.50, 1.25 to 2.50", "2 of 2", "0.50 to 2.00", "1: 1.25 to 2.50; 2: 1.25 to 2.50"],
         [
             "c",
             "5.00 to 10.00, 5.00 to 10.00",
             "2 of 2",
-            "2.00 to 8.00, 2.00 to 8.00",
+            "2.00 to 8.00",
             "1: 5.00 to 10.00; 2: 5.00 to 10.00",
         ],
     ]
@@ -244,20 +253,20 @@ FAST, SLOW = SyntheticArm(name="fast"), SyntheticArm(name="slow", period_s=1.0)
 HEADLINE_CASES: dict[str, tuple[SyntheticRun, str]] = {
     "five seeds": (
         SyntheticRun(arms=(SLOW, FAST), seeds=(1, 2, 3, 4, 5), target=0.5),
-        "fast reached 50 % accuracy first, after 1.25 to 2.5 s; slow needed 2 to 8 times as long.",
+        "fast reached 50 % accuracy first, after 1.25 to 2.50 s; slow needed 2.00 to 8.00 times as long.",
     ),
     "one seed": (
         SyntheticRun(arms=(FAST, SLOW, SyntheticArm(name="third", period_s=3.0)), seeds=(1,), target=0.5),
-        "With a single seed, fast reached 50 % accuracy first, after 1.25 to 2.5 s; the next arm, slow, "
-        "needed 2 to 8 times as long.",
+        "With a single seed, fast reached 50 % accuracy first, after 1.25 to 2.50 s; the next arm, slow, "
+        "needed 2.00 to 8.00 times as long.",
     ),
     "one arm": (
         SyntheticRun(arms=(FAST,), seeds=(1, 2), target=0.5),
-        "fast reached 50 % accuracy after 1.25 to 2.5 s.",
+        "fast reached 50 % accuracy after 1.25 to 2.50 s.",
     ),
     "one alone": (
         SyntheticRun(arms=(FAST, SyntheticArm(name="weak", level=0.4)), target=0.5),
-        "fast reached 50 % accuracy first, after 1.25 to 2.5 s; weak did not reach it within 5 s.",
+        "fast reached 50 % accuracy first, after 1.25 to 2.50 s; weak did not reach it within 5 s.",
     ),
     "nobody": (
         SyntheticRun(arms=(FAST, SLOW), target=0.99),
@@ -269,13 +278,13 @@ HEADLINE_CASES: dict[str, tuple[SyntheticRun, str]] = {
     ),
     "no order": (
         SyntheticRun(arms=(FAST, replace(FAST, name="alike"), SLOW), target=0.5),
-        "fast and alike were the first to reach 50 % accuracy; the results do not show which of them is "
-        "faster.",
+        "fast reached 50 % accuracy after 1.25 to 2.50 s, and alike needed 0.50 to 2.00 times as long. The "
+        "difference is not significant.",
     ),
     "no order, as one diverged": (
         SyntheticRun(arms=(FAST, replace(FAST, name="unstable", seed_shift=-0.3)), target=0.5),
-        "fast reached 50 % accuracy with every seed, after 1.25 to 2.5 s; unstable did not reach it with "
-        "every seed.",
+        "fast reached 50 % accuracy after 1.25 to 2.50 s, and unstable missed it with 2 of 3 seeds. The "
+        "difference is not significant.",
     ),
     "no order, as a seed that was cut short speaks against it": (
         SyntheticRun(
@@ -286,8 +295,8 @@ HEADLINE_CASES: dict[str, tuple[SyntheticRun, str]] = {
             stop={("fast", 2): 19},
             state="interrupted",
         ),
-        "So far: fast and slow were the first to reach 50 % accuracy; the results do not show which of "
-        "them is faster.",
+        "So far: fast reached 50 % accuracy after 2.00 to 2.25 s, and slow needed 1.42 to 1.80 times as "
+        "long. The arms are not ranked, because the results of some jobs are missing.",
     ),
     "no seed in common": (
         SyntheticRun(
@@ -297,8 +306,8 @@ HEADLINE_CASES: dict[str, tuple[SyntheticRun, str]] = {
             absent=(("fast", 1), ("slow", 2)),
             state="interrupted",
         ),
-        "So far: fast and slow were the first to reach 50 % accuracy; the results do not show which of "
-        "them is faster.",
+        "So far: fast reached 50 % accuracy after 1.25 to 2.50 s, and slow needed 5.00 to 10.00 s. The arms"
+        " are not ranked, because the results of some jobs are missing.",
     ),
     "from the start": (
         SyntheticRun(arms=(FAST, SLOW), seeds=(1, 2), target=0.0),
@@ -315,7 +324,8 @@ HEADLINE_CASES: dict[str, tuple[SyntheticRun, str]] = {
     ),
     "not whole": (
         SyntheticRun(arms=(FAST, SLOW), target=0.5, state="interrupted"),
-        "So far: fast reached 50 % accuracy first, after 1.25 to 2.5 s; slow needed 2 to 8 times as long.",
+        "So far: fast reached 50 % accuracy first, after 1.25 to 2.50 s; slow needed 2.00 to 8.00 times as "
+        "long.",
     ),
     "not as promised": (
         SyntheticRun(clock="wall", fidelity={("mosaic", 1): {"verdict": "not trustworthy", "reasons": []}}),
@@ -354,13 +364,69 @@ def test_note_appears_if_the_fastest_arm_ends_below_the_target(tmp_path: Path) -
 
 
 def test_headline_names_a_winner_only_if_the_difference_is_significant(run: Run) -> None:
-    """In the first case, one of three seeds contradicts the others. In the second case, all agree."""
-    curves = {"mosaic": (1.0, 2.0, 3.0), "el": (1.5, 2.5, 2.6)}
-    assert "the results do not show which of them is faster" in build_headline(with_target_times(run, curves))
-    curves = {"mosaic": (1.0, 2.0, 3.0), "el": (2.0, 4.1, 6.1)}
-    assert build_headline(with_target_times(run, curves)).endswith(
-        "after 0.99 to 3 s; el needed 2.031 ± 0.080 times as long."
+    """That an arm is first with all three seeds is not enough: it happens to equal arms in 1 of 4 runs."""
+    close = with_target_times(run, {"mosaic": (1.0, 2.0, 3.0), "el": (1.5, 2.1, 3.1)})
+    assert build_headline(close).endswith("The difference is not significant.")
+    assert explain_headline(close) == "If there is a difference, more seeds (--seeds) would help to show it."
+    assert "*" not in str(build_terminal_table(close))
+
+
+@pytest.mark.slow
+def test_every_output_shows_the_same_time_and_ratio(run: Run) -> None:
+    fast = np.array([1.9, 2.0, 2.2])
+    slow = np.array([4.0, 4.1, 5.1])
+    run = with_target_times(run, {"mosaic": tuple(fast), "el": tuple(slow)})
+    least = np.log((slow - 0.01) / fast)
+    most = np.log(slow / (fast - 0.01))
+    low = math.exp(stats.ttest_1samp(least, 0).confidence_interval().low)
+    high = math.exp(stats.ttest_1samp(most, 0).confidence_interval().high)
+    ratio = math.exp(np.mean([least, most]))
+    mean = fast.mean() - 0.005
+    margin = stats.t.ppf(0.975, 2) * stats.sem(fast) + 0.005
+    time = f"{mean:.2f} ± {margin:.2f}"
+    interval = f"{low:.2f} to {high:.2f}"
+    assert build_headline(run) == (
+        f"mosaic reached 64 % accuracy first, after {time} s; el needed {ratio:.2f} times as long "
+        f"(95 % confidence interval: {interval})."
     )
+    assert f"{time} *" in build_terminal_table(run)[1][0]
+    for text in (
+        format_paper_table(run, "markdown", "time_to_target,time_ratio"),
+        str(build_target_table(run)),
+    ):
+        assert time in text
+        assert f"{ratio:.2f} ({interval})" in text
+    arms = build_summary(run).query("row == 'arm'").set_index("arm")
+    assert list(arms.loc["el"].filter(like="time_ratio")) == pytest.approx([ratio, low, high])
+    expected = pytest.approx([mean, mean - margin, mean + margin])
+    assert [arms.loc["mosaic", f"time_to_target_{part}"] for part in ("mid", "low", "high")] == expected
+    point = tabulate_level_times(run).query("arm == 'mosaic' and level == 0.64")
+    assert list(point[["mid", "low", "high"]].iloc[0]) == expected
+
+
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("sign", [1, -1])
+def test_the_verdict_says_that_mosaic_leads_at_a_harder_target_on_cifar10(run: Run, sign: int) -> None:
+    curves = {}
+    for arm, name in {"el": "DivShare", "mosaic": "Mosaic-K=16"}.items():
+        rows = pd.read_csv(ROOT / "docs" / "curves" / "five-algorithms" / f"{name}.csv").query("not final")
+        curves[arm] = [list(zip(rows["time_s"], sign * rows["node_avg"], strict=True))]
+    run = replace(run, metric=Metric("score", sign > 0), resolved={**run.resolved, "target": sign * 0.6})
+    run = with_curves(run, dict(reversed(curves.items())))
+    assert build_headline(run).startswith("With a single seed, el reached")
+    level = float(re.search(r"depends on the target: mosaic leads at score (\S+)", explain_headline(run))[1])
+    assert abs(level) == pytest.approx(0.64, abs=0.005)
+    first_s = {
+        arm: min((time for time, score in points if abs(score) >= abs(level)), default=math.inf)
+        for arm, (points,) in curves.items()
+    }
+    assert first_s["mosaic"] < first_s["el"]
+
+
+@pytest.mark.slow
+def test_the_report_states_the_sampling_error_of_the_curves(run: Run) -> None:
+    error = 100 * 1.96 * stats.hypergeom(10_000, 6_400, 500).std() / 500
+    assert f"At 64 %, their sampling error is up to ±{error:.1f} percentage points" in render_report(run, ())
 
 
 Curves = dict[str, list[list[tuple[float, float]]]]
@@ -370,27 +436,27 @@ Curves = dict[str, list[list[tuple[float, float]]]]
 INTERVAL_CASES: dict[str, tuple[Curves, str]] = {
     "scores at 0, 10 and 12 s": (
         {"mosaic": [[(0, 0), (10, 0.7), (12, 0.8)]], "el": [[(0, 0), (10, 0.5), (12, 0.7)]]},
-        "With a single seed, mosaic reached 64 % accuracy first, within 10 s; el reached it later.",
+        "With a single seed, mosaic reached 64 % accuracy first, within 10.0 s; el needed 10.0 to 12.0 s.",
     ),
     "adjacent evaluations, three seeds alike": (
         {
             "mosaic": [[(0, 0), (2, 0.1), (3, 0.7), (4, 0.8)]] * 3,
             "el": [[(0, 0), (2, 0.1), (3, 0.5), (4, 0.7)]] * 3,
         },
-        "With all 3 seeds, mosaic reached 64 % accuracy first, after 2 to 3 s; el needed up to 2 times as "
-        "long.",
+        "mosaic reached 64 % accuracy after 2.00 to 3.00 s, and el needed 1.00 to 2.00 times as long. The "
+        "difference is not significant.",
     ),
     "at the first evaluation": (
         {"mosaic": [[(0, 0), (1, 0.7)]] * 3, "el": [[(0, 0), (1, 0.1), (3, 0.1), (4, 0.7)]] * 3},
-        "mosaic reached 64 % accuracy first, within 1 s; el needed at least 3 times as long.",
+        "mosaic reached 64 % accuracy first, within 1.00 s; el needed 3.00 to 4.00 s.",
     ),
     "evaluations leave one seed open": (
         {
             "mosaic": [[(0, 0), (1, 0.7)], [(0, 0), (1, 0.7)]],
             "el": [[(0, 0), (0.5, 0.1), (1.2, 0.7)], [(0, 0), (5, 0.1), (9, 0.7)]],
         },
-        "mosaic and el were the first to reach 64 % accuracy; the results do not show which of them is "
-        "faster.",
+        "mosaic reached 64 % accuracy within 1.00 s, and el needed 0.50 to 9.00 s. The results do not show "
+        "which arm is faster.",
     ),
     "seeds differ in who came next": (
         {
@@ -398,12 +464,13 @@ INTERVAL_CASES: dict[str, tuple[Curves, str]] = {
             "el": [[(0, 0), (8, 0.1), (10, 0.7)], [(0, 0), (4, 0.1), (5, 0.7)]],
             "third": [[(0, 0), (6, 0.1), (8, 0.7)], [(0, 0), (8, 0.1), (10, 0.7)]],
         },
-        "With both seeds, mosaic reached 64 % accuracy first, after 1 to 2 s; the next arm needed 2 to 10 "
-        "times as long.",
+        "With both seeds, mosaic reached 64 % accuracy first, after 1.00 to 2.00 s; the next arm, el, "
+        "needed 2.00 to 10.00 times as long.",
     ),
     "one seed, and the other arm ended before": (
         {"mosaic": [[(0, 0), (4, 0.1), (6, 0.7)]], "el": [[(0, 0), (4, 0.1), (5, 0.2)]]},
-        "mosaic reached 64 % accuracy after 4 to 6 s; el did not reach it within 5 s.",
+        "mosaic reached 64 % accuracy after 4.00 to 6.00 s, and el did not reach it within 5 s. The results"
+        " do not show which arm is faster.",
     ),
 }
 
@@ -439,10 +506,9 @@ def test_headline_bounds_contain_the_true_times_and_ratios(
     bounds = [0.0, *map(float, headline_match[2].split(" to "))][-2:]
     assert all(bounds[0] <= when[first] - 0.5 <= bounds[1] for when in true)
     multiples = [(when[1 - first] - 0.5) / (when[first] - 0.5) for when in true]
-    least, most = 1.0, math.inf
-    if numbers := [float(each) for each in re.findall(r"[\d.]+", headline_match[3])]:
-        least = 1.0 if "up to" in headline_match[3] else numbers[0]
-        most = math.inf if "at least" in headline_match[3] else numbers[-1]
+    if "times as long" not in headline_match[3]:
+        return
+    least, most = map(float, re.findall(r"[\d.]+", headline_match[3]))
     assert 0.99 * least <= min(multiples)
     assert max(multiples) <= 1.01 * most
 

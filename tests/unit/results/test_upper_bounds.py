@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 
 from decentral.launch.plan.study import build_study
-from decentral.results.compare import compare_arms, find_best_arms
+from decentral.results.compare import compare_arms
 from decentral.results.export import export_decentralizepy
 from decentral.results.headline import build_headline, describe_final_results, describe_traffic
 from decentral.results.metrics import find_target
@@ -20,6 +20,7 @@ from decentral.results.quantities import DASH, MINUS
 from decentral.results.read import Run, read_run
 from decentral.results.report import render_report
 from decentral.results.tables import build_target_table, build_traffic_table
+from decentral.results.winners import find_best_arms
 from tests.support.harness import run, write_and_load_experiment
 
 pytestmark = pytest.mark.slow
