@@ -240,6 +240,10 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
     "launch.jobs": {"Jobs": ":JobScheduler", "made_ready": ":prepare_resume"},
     "launch.notebook": {"*": "launch.python_api"},
     "launch.plan.compose": {"Once": ":SharedCache", "compose": ":compose_job"},
+    "launch.plan.data_checks": dict.fromkeys((
+        "MANY_NODES", "MANY_TRANSFERS", "MAX_DURATION_RATIO", "MAX_TARGET_CHECK_SEEDS",
+        "MAX_TIMELINE_CHANGES", "MIN_EXPECTED_ROUNDS", "is_tcp_note", "study_notes", "target_note",
+    ), "launch.plan.notes"),
     "launch.plan.emulate": {
         "*": "launch.plan.dry_run", "Amount": ":TrafficAmount", "FATES": ":MESSAGE_OUTCOMES",
         "Undisturbed": ":NoInterruption", "Uplinks": ":UplinkStats", "emulate": ":emulate_job",
@@ -272,10 +276,12 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "sent_to_others": ":estimate_outgoing_bytes",
     },
     "launch.plan.trial": {
-        "*": "launch.plan.data_checks", "FARTHEST": ":MAX_DURATION_RATIO",
+        "*": "launch.plan.notes", "FARTHEST": ":MAX_DURATION_RATIO",
         "FEWEST_ROUNDS": ":MIN_EXPECTED_ROUNDS", "MOST_CHANGES": ":MAX_TIMELINE_CHANGES",
-        "MOST_SEEDS": ":MAX_TARGET_CHECK_SEEDS", "MOST_TRIED_BYTES": ":MAX_TRIAL_BYTES",
-        "TRIED_ROUNDS": ":TRIAL_ROUNDS", "check_all": ":check_with_data", "notes": ":study_notes",
+        "MOST_SEEDS": ":MAX_TARGET_CHECK_SEEDS", "notes": ":study_notes",
+        "MOST_TRIED_BYTES": "launch.plan.data_checks:MAX_TRIAL_BYTES",
+        "TRIED_ROUNDS": "launch.plan.data_checks:TRIAL_ROUNDS",
+        "check_all": "launch.plan.data_checks:check_with_data",
     },
     "launch.progress.display": {
         "CellTable": ":NotebookTable", "Host": ":HostProgress", "LIVE": ":LIVE_FILE", "Lines": ":PlainLines",
@@ -323,7 +329,8 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
     },
     "launch.run_folder.manifest": {"code": ":get_code_versions", "let_go": ":clear_launcher"},
     "launch.session": {
-        "ENDING_S": ":EXIT_WAIT_S", "LONG_S": ":LONG_JOB_S", "SlowScores": ":SlowEvaluationHint",
+        "ENDING_S": ":EXIT_WAIT_S", "SlowScores": ":SlowEvaluationHint",
+        "LONG_JOB_S": "launch.progress.hints", "LONG_S": "launch.progress.hints:LONG_JOB_S",
         "Unsaved": ":CheckpointHint", "asked_again": ":reload_experiment", "jobs_of": ":create_jobs",
     },
     "launch.theory": {

@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 
 from decentral.errors import Interrupted, RunFailed
 from decentral.installed import is_installed
+from decentral.notes import Note
 
 T = TypeVar("T")
 
@@ -124,10 +125,11 @@ def run_trial(trial: Callable[[], T]) -> T:
             return trial()
     except Exception:
         if _state.reached > reached and _state.outer_hook is None:
-            sys.stderr.write(
-                "NOTE: your code failed in a trial before the run, so the trial is repeated with the "
-                "debugger; its values are not those of a real job\n"
+            note = Note(
+                "your code failed in a trial before the run, so the trial is repeated with the "
+                "debugger; its values are not those of a real job"
             )
+            sys.stderr.write(f"{note}\n")
             _state.is_repeating = True
             try:
                 with suppress(Exception), stop_at_breakpoints(lambda: None):

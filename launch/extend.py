@@ -39,6 +39,7 @@ from decentral.launch.session import (
     run_experiment,
 )
 from decentral.launch.user_code.late_files import READS_FOLDER
+from decentral.notes import Note
 
 _LIMITS = ("run.max_rounds", "run.time_limit_s")
 
@@ -68,9 +69,9 @@ def extend_run(run: Path, overrides: Sequence[str], options: RunOptions, display
     entries = status.manifest["jobs"]
     check_same_data(create_jobs(study.jobs, arms, RunFolder(original)), entries, display)
     for warning in [*warnings, *describe_code_changes(status.manifest)]:
-        display.note(f"WARNING: {warning}")
+        display.show(Note.warning(warning))
     if (original / TUNING).is_dir():
-        display.note("NOTE: the hyperparameters stay those that the tuning chose for the earlier limit")
+        display.show(Note("the hyperparameters stay those that the tuning chose for the earlier limit"))
     has_checkpoints = any(list_checkpoint_numbers(JobFolder(original / entry["folder"])) for entry in entries)
     executor, _ = adapt_executor(
         status.manifest["executor"], options.hosts, resumes_checkpoints=has_checkpoints

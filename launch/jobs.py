@@ -38,6 +38,7 @@ from decentral.launch.run_folder.folder import LOCK_FILE, FolderLock, JobFolder
 from decentral.launch.run_folder.manifest import Job, Manifest, Outcome
 from decentral.launch.user_code.late_files import find_changed_file, read_late_files
 from decentral.launch.worker.checkpoint_guard import is_disk_short
+from decentral.notes import Note
 from decentral.system import retry_while_in_use
 
 _WRITE_PAUSE_FACTOR = 20
@@ -138,7 +139,9 @@ class JobScheduler:
         if finished and is_disk_short(finished[0], self._estimate_needed_bytes()):
             for folder in finished:
                 shutil.rmtree(folder.checkpoints, ignore_errors=True)
-            self._display.note_once("NOTE: the disk is getting full, so finished jobs keep no checkpoint")
+            self._display.note_once(
+                str(Note("the disk is getting full, so finished jobs keep no checkpoint"))
+            )
 
     def _estimate_needed_bytes(self) -> int:
         """Estimate the space for the results of all unfinished jobs, and for the next checkpoints."""
@@ -239,9 +242,11 @@ class JobScheduler:
         new = {name for setup in outcome.training.values() for name in setup["hardware"]} - known
         known |= new
         if new and len(known) > 1:
-            self._display.note(
-                f"WARNING: the nodes train on different devices ({', '.join(sorted(known))}), so a "
-                "repetition may give slightly different results; choose GPUs of one kind (docs/gpu.md)"
+            self._display.show(
+                Note.warning(
+                    f"the nodes train on different devices ({', '.join(sorted(known))}), so a "
+                    "repetition may give slightly different results; choose GPUs of one kind (docs/gpu.md)"
+                )
             )
 
     def _update_manifest(self, *, force: bool = False) -> None:
@@ -350,7 +355,7 @@ def check_same_data(jobs: Sequence[Job], entries: Sequence[Mapping[str, Any]], d
             )
     for spec in unknown.values():
         for warning in describe_unseeded_data(spec):
-            display.note(f"WARNING: {warning}")
+            display.show(Note.warning(warning))
 
 
 def prepare_resume(
@@ -392,12 +397,16 @@ def prepare_resume(
         display.note(f"{name}: skipping a damaged checkpoint: {problem}")
     doubt = None if latest is None else latest.describe_hidden_state()
     if latest is not None and (reason := doubt if is_restart else mismatch(job.spec, latest)) is not None:
-        display.note(f"WARNING: {name} restarts, because checkpoint {latest.number} does not fit: {reason}")
+        display.show(
+            Note.warning(f"{name} restarts, because checkpoint {latest.number} does not fit: {reason}")
+        )
     elif latest is not None:
         if doubt is not None:
-            display.note(f"WARNING: {name} may get wrong results from checkpoint {latest.number}: {doubt}")
+            display.show(
+                Note.warning(f"{name} may get wrong results from checkpoint {latest.number}: {doubt}")
+            )
         if (changed := find_changed_file(read_late_files(job.folder.path))) is not None:
-            display.note(f"WARNING: {changed} has changed since {name} read it")
+            display.show(Note.warning(f"{changed} has changed since {name} read it"))
         latest.roll_back(replace_logs=is_restart)
         display.note(
             f"{name}: resuming from checkpoint {latest.number}, round {latest.rounds}, at {latest.time_s:g} s"

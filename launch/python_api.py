@@ -16,6 +16,7 @@ from decentral.breakpoints import find_breakpoint, skip_breakpoints
 from decentral.errors import ConfigError, DecentralError, format_problem, format_ranges
 from decentral.installed import RUNS
 from decentral.launch.cli.options import DEFAULT_EXPERIMENT, ExecutorName
+from decentral.notes import Note
 from decentral.results.notebook import Results
 from decentral.toml_text import format_entries, format_toml
 
@@ -219,7 +220,7 @@ def _choose_executor(
         )
     can_debug = requested is None and hosts is None and all(arm.run.clock == "virtual" for arm in arms)
     if can_debug and (location := find_breakpoint()) is not None:
-        return "inline", f"NOTE: all nodes run in this process, because of a breakpoint ({location})"
+        return "inline", str(Note(f"all nodes run in this process, because of a breakpoint ({location})"))
     return requested or (None if local_class is None else "inline"), None
 
 

@@ -38,6 +38,7 @@ from decentral.launch.user_code.imports import find_user_locations, use_folders
 from decentral.launch.user_code.needed_code import find_class_names, find_package_versions
 from decentral.launch.user_code.opened_files import list_opened_files, watch_opened_files
 from decentral.launch.user_code.user_modules import locate_module
+from decentral.notes import Note
 from decentral.system import link_path
 
 
@@ -58,7 +59,7 @@ def repeat_run(run: Path, options: RunOptions, display: Progress) -> Path:
     folder, manifest = RunFolder(status.folder), status.manifest
     experiment = load_experiment(folder)
     if not is_tuned and (run / TUNING).is_dir():
-        display.note("NOTE: this run folder is too old to repeat both the tuning and the final jobs")
+        display.show(Note("this run folder is too old to repeat both the tuning and the final jobs"))
     jobs = read_job_states(experiment, status)
     warnings = [*_find_edited_settings(folder.path, manifest)]
     options = replace(options, out=options.out.absolute(), reuse=False, overrides=manifest.get("overrides"))
@@ -74,7 +75,7 @@ def repeat_run(run: Path, options: RunOptions, display: Progress) -> Path:
             base = stack.enter_context(_unpack(code, parent))
             warnings += _link_omitted_files(code, base)
         for warning in warnings:
-            display.note(f"WARNING: {warning}")
+            display.show(Note.warning(warning))
         if code is not None:
             stack.enter_context(_use_code(code, base))
         study = build_study(use_input_copies(experiment, manifest.get("files"), folder))
@@ -86,7 +87,7 @@ def repeat_run(run: Path, options: RunOptions, display: Progress) -> Path:
         if code is not None:
             for warning in _find_bypassed_copies(code, base):
                 warnings.append(warning)
-                display.note(f"WARNING: {warning}")
+                display.show(Note.warning(warning))
             code = replace(code, packages={**code.packages, **find_package_versions(code.packages)})
         return run_experiment(study, replace(options, repeats=Repetition(run, code, warnings)), display)
 

@@ -33,6 +33,7 @@ from decentral.launch.user_code.imports import parse_imports
 from decentral.launch.user_code.late_files import find_changed_file, read_late_files
 from decentral.launch.user_code.needed_code import Inventory, find_strings
 from decentral.launch.user_code.user_modules import Module, list_module_files, locate_module, named_modules
+from decentral.notes import Note
 from decentral.probe import hash_files, software_versions
 from decentral.system import SYSTEM_NAME
 
@@ -109,16 +110,18 @@ def warn_about_part(jobs: Sequence[Job], causes: Sequence[str]) -> Iterator[str]
     ``jobs`` are not reusable.
     """
     for cause in causes:
-        yield (
-            f"WARNING: --part: {cause}. A later --reuse runs them again. For one report of all jobs, "
+        warning = Note.warning(
+            f"--part: {cause}. A later --reuse runs them again. For one report of all jobs, "
             "cancel the job array and run the experiment without --part, on several hosts if you need "
             "them"
         )
+        yield str(warning)
     if any(job.identity and job.arm.train.device != "cpu" for job in jobs):
-        yield (
-            'WARNING: --part: unless train.device = "cpu", a later --reuse takes only the jobs of its '
+        warning = Note.warning(
+            '--part: unless train.device = "cpu", a later --reuse takes only the jobs of its '
             "own host and repeats the others. To use several hosts, run the experiment without --part"
         )
+        yield str(warning)
 
 
 def recheck_identity(job: Job, code_digests: dict[frozenset[str], str]) -> str | None:

@@ -9,11 +9,10 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from itertools import filterfalse, product
-from math import inf
+from itertools import product
 from operator import attrgetter
 from pathlib import Path
 from types import MappingProxyType
@@ -44,7 +43,7 @@ from decentral.launch.hosts.remote import ENVIRONMENT, spawn
 from decentral.launch.hosts.requirements import check_facts, check_local_resources
 from decentral.launch.hosts.spread import Spread, describe_spread, find_eligible_hosts
 from decentral.launch.jobs import JobScheduler, check_same_data, prepare_resume, restart_damaged
-from decentral.launch.plan.data_checks import check_with_data, is_tcp_note, study_notes
+from decentral.launch.plan.data_checks import check_with_data
 from decentral.launch.plan.engine_choice import (
     Engines,
     checkpoint_mismatch,
@@ -53,11 +52,13 @@ from decentral.launch.plan.engine_choice import (
     uncompiled_arms,
 )
 from decentral.launch.plan.executor_choice import adapt_executor, choose_executor
+from decentral.launch.plan.notes import collect_notes
 from decentral.launch.plan.plan import check_hosts
 from decentral.launch.plan.study import Study, build_study
 from decentral.launch.process.lifecycle import gc_disabled
 from decentral.launch.process.signals import Interruption
-from decentral.launch.progress.display import LiveFile, Progress, View, format_duration
+from decentral.launch.progress.display import LiveFile, Progress, View
+from decentral.launch.progress.hints import AfterFirstRound, CheckpointHint, SlowEvaluationHint
 from decentral.launch.progress.stop_requests import StopRequests
 from decentral.launch.progress.watch import RunStatus, read_status
 from decentral.launch.reuse import assign_identities, reuse_finished, warn_about_part
@@ -82,6 +83,7 @@ from decentral.launch.user_code.user_modules import (
     find_user_modules,
     make_recorded_importable,
 )
+from decentral.notes import Note
 from decentral.system import CAN_FORK, CAN_FORK_AFTER_TORCH, OUTSIDE_TERMINAL, collect_local_facts
 
 if TYPE_CHECKING:
@@ -213,7 +215,7 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
         return RunFolder(parent.path / TUNING)
 
     if warning := find_user_modules(experiment.arms).find_permission_warning():
-        display.note(f"WARNING: {warning}")
+        display.show(Note.warning(warning))
     _check_code_cache(study.jobs, display)
     with _start_agents_early(study.jobs, options, display) as cluster:
         check_with_data(study, executor)
@@ -243,7 +245,7 @@ def _check_code_cache(specs: Sequence[JobSpec], display: Progress) -> None:
     The check is skipped if no job in ``specs`` may compile code.
     """
     if _may_compile(specs) and (warning := secure_cache(code_folder())) is not None:
-        display.note(f"WARNING: {warning}")
+        display.show(Note.warning(warning))
 
 
 def _warn_about_code_caches(hosts: HostFacts, display: Progress) -> None:
@@ -256,7 +258,7 @@ def _warn_about_code_caches(hosts: HostFacts, display: Progress) -> None:
         if "cache_warning" in host_facts:
             hosts_by_warning.setdefault(host_facts["cache_warning"], []).append(name)
     for warning, affected in hosts_by_warning.items():
-        display.note(f"WARNING: on {', '.join(affected)}: {warning}")
+        display.show(Note.warning(f"on {', '.join(affected)}: {warning}"))
 
 
 @contextmanager
@@ -330,7 +332,7 @@ def _run_after_tuning(tuning_folder: Path, study: Study, options: RunOptions, di
     for line in chosen.lines:
         display.note(line)
     for warning in find_changed_modules(manifest, find_user_modules(study.experiment.arms)):
-        display.note(f"WARNING: {warning}")
+        display.show(Note.warning(warning))
     files = manifest.get("files")
     copies = {path: str(tuning_folder / entry["copy"]) for path, entry in (files or {}).items()}
     study = study.with_best_variants(chosen.arms)
@@ -366,13 +368,13 @@ def _start_run(
         untuned: the whole experiment, if ``study`` is only its hyperparameter tuning.
     """
     engines = choose_engines(study.jobs)
-    run_notes, study = (
-        [*run_notes, *study_notes(study, fallback_notes(engines))],
-        study.without_compilation(uncompiled_arms(engines)),
-    )
-    experiment, display.before_s = study.experiment, 0.0
-    for note in filterfalse(is_tcp_note, run_notes):
-        display.note(f"NOTE: {note}")
+    notes = [*map(Note, run_notes), *collect_notes(study, fallback_notes(engines))]
+    study = study.without_compilation(uncompiled_arms(engines))
+    experiment = study.experiment
+    display.before_s = 0.0
+    for note in notes:
+        if not note.after_run:
+            display.show(note)
     with _open_session(study.jobs, options, display, cluster) as session:
         arms = (untuned or experiment).arms
         input_files = {path: content for arm in arms for path, content in read_input_files(arm).items()}
@@ -393,7 +395,7 @@ def _start_run(
                     display.note(warning)
             elif reuse:
                 for cause in causes:
-                    display.note(f"NOTE: {cause}")
+                    display.show(Note(cause))
             origin = {}
             if options.extends is not None:
                 jobs = [options.extends.continue_job(job) for job in jobs]
@@ -408,7 +410,7 @@ def _start_run(
                 hosts=session.hosts,
                 files=copy_entries,
                 modules=find_user_modules(experiment.arms).manifest_entries,
-                notes=run_notes,
+                notes=[note.text for note in notes],
                 reuse=reuse,
                 overrides=options.overrides,
                 settings=settings,
@@ -419,8 +421,9 @@ def _start_run(
             if reuse:
                 jobs = reuse_finished(jobs, manifest, experiment.name, options.out, display.note)
             finished = _run_and_report(jobs, manifest, session)
-            for note in filter(is_tcp_note, run_notes):
-                display.note(f"NOTE: {note}")
+            for note in notes:
+                if note.after_run:
+                    display.show(note)
             return finished
 
 
@@ -478,7 +481,9 @@ def _store_late_files(manifest: Manifest, display: Progress) -> None:
         ):
             manifest.record_code(_store_code(manifest.folder, extended, None, display)["code"])
     except (ConfigError, OSError) as error:
-        display.note(f"WARNING: the files that the jobs have read were not copied to the run folder: {error}")
+        display.show(
+            Note.warning(f"the files that the jobs have read were not copied to the run folder: {error}")
+        )
 
 
 def _checksum_data(specs: Sequence[JobSpec]) -> dict[str, list[str]]:
@@ -645,74 +650,6 @@ def _start_tracking(folder: Path, name: str) -> View:
     return TrackingView(folder, name)
 
 
-class _AfterFirstRound(View):
-    """A progress listener that calls ``callback`` once training is under way.
-
-    The first call happens when any node has finished its first round. The call is repeated at every later
-    progress update, so ``callback`` must be safe to call many times.
-    """
-
-    every_s = 0.0
-
-    def __init__(self, callback: Callable[[], object]) -> None:
-        self._callback = callback
-
-    def draw(self, progress: Progress) -> None:
-        if any(rounds for job in progress.jobs.values() for rounds in job.rounds.values()):
-            with suppress(OSError):  # no process can be started now; writing the report retries
-                self._callback()
-
-
-LONG_JOB_S = 1800.0
-"""A job that takes at least this many seconds is long enough to suggest checkpoints."""
-
-
-class CheckpointHint(View):
-    """Watches a run's progress, and advises the user once to enable checkpoints if a job will take long."""
-
-    every_s = 60.0
-    redraws_on_event = False
-
-    def draw(self, progress: Progress) -> None:
-        for job in progress.running_jobs():
-            elapsed_s, fraction = progress.now() - job.started_s, job.fraction_done()
-            if elapsed_s < CheckpointHint.every_s or not fraction or elapsed_s / fraction < LONG_JOB_S:
-                continue
-            self.every_s = inf
-            message = (
-                f"takes about {format_duration(elapsed_s / fraction)}, and would restart from the beginning "
-                "if it were interrupted"
-            )
-            advice = "remove checkpoint.auto_every_s = 0 to save checkpoints"
-            progress.note(f"NOTE: {job.arm} seed {job.seed} {message}; {advice}")
-            return
-
-
-class SlowEvaluationHint(View):
-    """Watches a run's progress, and tells the user once if a job seems to hang because evaluation is slow."""
-
-    every_s = 15.0
-    redraws_on_event = False
-
-    def __init__(self) -> None:
-        self._previous_counts: dict[tuple[str, int], tuple[int, int]] = {}
-
-    def draw(self, progress: Progress) -> None:
-        previous, self._previous_counts = self._previous_counts, {}
-        for job in progress.running_jobs():
-            self._previous_counts[job.arm, job.seed] = job.rounds.total(), job.evaluations
-            rounds, evaluations = previous.get((job.arm, job.seed), (-1, 0))
-            if job.rounds.total() == rounds and job.evaluations > evaluations + 1:
-                message = (
-                    f"{job.evaluations - evaluations} models were evaluated in {self.every_s:g} s, "
-                    "and no round finished"
-                )
-                advice = "evaluate.samples = 1000 speeds up all evaluations except the last"
-                self.every_s = inf
-                progress.note(f"NOTE: {job.arm} seed {job.seed}: {message}; {advice}")
-                return
-
-
 @contextmanager
 def reporter(folder: Path, display: Progress | None = None) -> Iterator[Callable[[], TerminalSummary]]:
     """Yield a function that writes the report of the run in ``folder``, using a child process.
@@ -727,7 +664,7 @@ def reporter(folder: Path, display: Progress | None = None) -> Iterator[Callable
     with ExitStack() as stack:
         start_process = cache(lambda: stack.enter_context(_start_report_process(command)))
         if display is not None:
-            display.add_view(_AfterFirstRound(start_process))
+            display.add_view(AfterFirstRound(start_process))
 
         def write() -> TerminalSummary:
             process = start_process()
@@ -839,7 +776,7 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
         states = read_job_states(experiment, status)
         damaged = _find_damaged(experiment, status)
         for (arm, seed), damage in damaged.items():
-            display.note(f"WARNING: {arm} seed {seed} is damaged and runs again: {damage}")
+            display.show(Note.warning(f"{arm} seed {seed} is damaged and runs again: {damage}"))
         unfinished = {job for job, state in states.items() if state != "done" or job in damaged}
         if not unfinished:
             report_note = "; its report is written again" if options.report else ""
@@ -869,12 +806,12 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
             status.manifest, find_user_modules(experiment.arms)
         ) + describe_code_changes(status.manifest)
         for warning in warnings:
-            display.note(f"WARNING: {warning}")
+            display.show(Note.warning(warning))
         options = replace(options, out=folder.path, executor=executor)
         specs = [spec for spec in study.jobs if (spec.arm.name, spec.seed) in unfinished]
         engines = choose_engines(specs)
         for arm, note in fallback_notes(engines).items():
-            display.note(f'NOTE: arm "{arm}": {note}')
+            display.show(Note(f'arm "{arm}": {note}'))
         entries = status.manifest["jobs"]
         all_jobs = create_jobs(study.jobs, experiment.arms, folder, engines)
         tasks = {spec.arm.data.name for spec in specs}

@@ -9,6 +9,7 @@ import typer
 
 from decentral.errors import ConfigError, format_problem
 from decentral.launch.cli.output import handle_errors, program_command
+from decentral.notes import Note
 from decentral.shell import format_command
 
 
@@ -135,7 +136,7 @@ def convert(
         if text:
             write_atomically(path, text.encode())
     for note in converted.notes:
-        typer.echo(f"NOTE: {note}")
+        typer.echo(Note(note))
     if converted.advice:
         typer.echo(converted.advice)
     run_arguments = [

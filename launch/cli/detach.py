@@ -28,6 +28,7 @@ from decentral import system
 from decentral.errors import ConfigError, DecentralError, Interrupted, PreflightError, format_problem
 from decentral.launch.cli.options import check_options
 from decentral.launch.cli.output import handle_errors, program_command
+from decentral.notes import Note
 from decentral.shell import format_command
 
 if TYPE_CHECKING:
@@ -193,7 +194,7 @@ def _start_launcher(params: Mapping[str, Any]) -> None:
             with interruption.on_signal(lambda: _cancel(process)):
                 run = output.follow()
             if run is not None and not interruption.count:
-                lines = [f"WARNING: {warning}" for warning in warnings]
+                lines = [str(Note.warning(warning)) for warning in warnings]
                 _begin_log(run, [*output.lines, *lines])
                 with suppress(OSError):  # the launcher has just died
                     process.stdin.write(_CONFIRMATION)

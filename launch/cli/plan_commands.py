@@ -16,6 +16,7 @@ from decentral import system
 from decentral.errors import ConfigError, PreflightError
 from decentral.launch.cli.options import HOST_OPTIONS, load_chosen_hosts, load_study, with_run_options
 from decentral.launch.cli.output import handle_errors, print_table
+from decentral.notes import Note
 
 if TYPE_CHECKING:
     from decentral.launch.experiment.schema import Experiment
@@ -38,9 +39,10 @@ def validate(*, context: typer.Context, **_: Any) -> None:
 def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> None:
     """Check the experiment, then print what each arm would do and what each host would run."""
     from decentral.launch.experiment.sweep import tuned_scenario_notes
-    from decentral.launch.plan.data_checks import check_with_data, study_notes, target_note
+    from decentral.launch.plan.data_checks import check_with_data
     from decentral.launch.plan.engine_choice import choose_engines, describe_engines, fallback_notes
     from decentral.launch.plan.executor_choice import choose_executor, describe_default_executor
+    from decentral.launch.plan.notes import collect_notes, target_note
     from decentral.launch.plan.plan import (
         PLAN_HEADER,
         PLAN_LEGEND,
@@ -74,8 +76,13 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     if hosts is not None:
         _show_hosts(study, hosts, eligible_hosts)
     tuning_notes = [] if study.tuning is None else tuned_scenario_notes(study.experiment)
-    for note in tuning_notes + study_notes(study, fallback_notes(engines)) + target_note(study):
-        typer.echo(f"NOTE: {note}")
+    notes = [
+        *map(Note, tuning_notes),
+        *collect_notes(study, fallback_notes(engines)),
+        *map(Note, target_note(study)),
+    ]
+    for note in notes:
+        typer.echo(note)
 
 
 def _show_hosts(

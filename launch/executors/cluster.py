@@ -34,6 +34,7 @@ from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.trainers.devices import limit_inline_jobs
 from decentral.launch.user_code.user_modules import NO_USER_MODULES, UserModules
+from decentral.notes import Note
 from decentral.transport.channels import HEARTBEAT_TIMEOUT_S, send_heartbeats
 
 _POLL_INTERVAL_S = 0.5
@@ -391,9 +392,11 @@ class ClusterExecutor(Executor):
         if (cause := self._absence.explain(remote, uses_local_host=uses_local_host)) is None:
             return
         self._absence_cause = cause
-        display.note(
-            f"NOTE: {cause}. Resume the run to continue it. {docs_page_path('failures.md')} shows how to "
-            'keep a long run alive, under "Run for days".'
+        display.show(
+            Note(
+                f"{cause}. Resume the run to continue it. {docs_page_path('failures.md')} shows how to "
+                'keep a long run alive, under "Run for days".'
+            )
         )
         for loop in self._running.values():
             loop.abandon(cause)

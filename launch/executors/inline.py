@@ -10,6 +10,7 @@ from typing import NamedTuple, TypeAlias
 
 from threadpoolctl import threadpool_limits
 
+from decentral import notes
 from decentral.breakpoints import (
     find_breakpoint,
     refuse_breakpoints,
@@ -155,7 +156,7 @@ class InlineExecutor(Executor):
 
         if self._breakpoint is not None and not self._has_started:
             display.use_plain_lines()
-            display.note(f"NOTE: jobs run one at a time, because of a breakpoint ({self._breakpoint})")
+            display.show(notes.Note(f"jobs run one at a time, because of a breakpoint ({self._breakpoint})"))
         self._has_started = True
         outcome = self._run(job, display, interruption, stop_at_breakpoints(on_stop))
         if outcome.state == "interrupted" and not interruption.count:  # the user has quit the debugger

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from decentral import notes
 from decentral.breakpoints import skip_breakpoints
 from decentral.errors import DecentralError, Interrupted, RunFailed
 from decentral.launch.executors.executor import outcome_from_error
@@ -201,8 +202,8 @@ class SpawningExecutor(InlineExecutor):
 
     def _stop_using_workers(self, cause: str, display: Progress) -> None:
         if self._parallel:
-            display.note(
-                f"NOTE: jobs now run one at a time, because other processes cannot run them: {cause}"
+            display.show(
+                notes.Note(f"jobs now run one at a time, because other processes cannot run them: {cause}")
             )
         self._parallel = self.is_nonblocking = False
 

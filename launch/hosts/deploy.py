@@ -54,6 +54,7 @@ from decentral.launch.hosts.software import CHECK, SENT_DATA_FOLDER, Software, l
 from decentral.launch.hosts.transfer import Files, copy_files
 from decentral.launch.hosts.wheels import DownloadFailed, Platform, WheelDownloader, pin_wheel
 from decentral.launch.user_code.user_modules import folder_variables
+from decentral.notes import Note
 from decentral.probe import folder_identity
 
 T = TypeVar("T")
@@ -651,7 +652,7 @@ def _describe_plans(plans: Sequence[DeploymentPlan], software: Software) -> Iter
     """Yield messages that tell the user what is about to be copied or installed."""
     shared = next((plan for plan in plans if plan.warning), None)
     if shared is not None and shared.warning != software.user_modules.find_permission_warning():
-        yield f"WARNING: on {shared.host.name}: {shared.warning}"
+        yield str(Note.warning(f"on {shared.host.name}: {shared.warning}"))
     for label in (CODE, PACKAGES):
         if names := [plan.host.name for plan in plans if label in plan.copies]:
             size = f": {software.package_bytes >> 20} MiB each" if label == PACKAGES else ""

@@ -25,6 +25,7 @@ from decentral.errors import PreflightError
 from decentral.files.event_log import read_json
 from decentral.files.names import list_files
 from decentral.launch.hosts.reference_results import REFERENCE
+from decentral.notes import Note
 
 EXPERIMENT = """\
 name = "reference"
@@ -206,7 +207,9 @@ def explain_results(run: ReferenceRun) -> Iterator[str]:
         return
     # Leave out the stages that differ only because their inputs differ.
     causes = [stage for stage in different if set(_INPUTS.get(stage, ())).isdisjoint(different)]
-    yield f"WARNING: this machine does not reproduce the reference results. Cause: {', '.join(causes)}."
+    yield str(
+        Note.warning(f"this machine does not reproduce the reference results. Cause: {', '.join(causes)}.")
+    )
     yield from (_CONSEQUENCES[stage] for stage in causes)
     expected = REFERENCE["versions"]
     others = {name: version for name, version in run.results["versions"].items() if version != expected[name]}

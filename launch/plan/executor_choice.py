@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from decentral.errors import ConfigError, format_problem
+from decentral.notes import Note
 from decentral.system import CAN_RUN_AGENT, CAN_USE_HOSTS, SYSTEM_NAME
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ def adapt_executor(
             f"this run's checkpoints can only be resumed with a process per node, but {NEEDS_LINUX}; "
             f"{HOW_TO_GET_LINUX}, or start the run again on this machine with decentral repeat"
         )
-    return "inline", f"NOTE: the run uses the inline executor here, with the same results: {NEEDS_LINUX}"
+    return "inline", str(Note(f"the run uses the inline executor here, with the same results: {NEEDS_LINUX}"))
 
 
 def describe_default_executor(hosts: Hosts | None) -> list[str]:

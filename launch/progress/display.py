@@ -30,6 +30,7 @@ from decentral.errors import PreflightError
 from decentral.launch.progress.job_length import JobLength
 from decentral.launch.progress.pace import RecentPace, Work
 from decentral.launch.run_folder.folder import RunFolder
+from decentral.notes import Note
 from decentral.system import enable_redrawing
 from decentral.training.interfaces import Scores
 
@@ -492,6 +493,10 @@ class Progress:
         """Show a message to the user immediately, in every progress output."""
         for view in self._views:
             view.show_message(self, text)
+
+    def show(self, note: Note) -> None:
+        """Show a note or a warning to the user, with its level."""
+        self.note(str(note))
 
     def note_once(self, text: str) -> None:
         """Show a message to the user, unless this method has shown it before."""

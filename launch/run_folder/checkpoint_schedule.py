@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from decentral.launch.experiment.schema import CheckpointSettings
+from decentral.notes import Note
 
 MAX_COST_FRACTION = 0.02
 """The largest fraction of a job's wall-clock time that expensive automatic checkpoints may take."""
@@ -67,7 +68,9 @@ def describe_saving(job: str) -> str:
 
 def describe_skipped(arm: str, reason: str) -> str:
     """Return the warning that a job of ``arm`` has skipped an automatic checkpoint."""
-    return (
-        f'WARNING: arm "{arm}" cannot save automatic checkpoints, because {reason}. Its jobs continue, but a '
-        "failure or a stop would lose their unsaved work"
+    return str(
+        Note.warning(
+            f'arm "{arm}" cannot save automatic checkpoints, because {reason}. Its jobs continue, but a '
+            "failure or a stop would lose their unsaved work"
+        )
     )

@@ -15,7 +15,7 @@ from numpy.random import mtrand
 from decentral.errors import ConfigError
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.experiment.unseeded_imports import import_and_watch, suspected_modules
-from decentral.launch.plan.data_checks import study_notes
+from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import build_study
 from decentral.launch.run_folder.folder import RunFolder
 from decentral.launch.session import load_experiment

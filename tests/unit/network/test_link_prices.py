@@ -18,7 +18,7 @@ from decentral.checkpoint.file_format import decode, encode
 from decentral.errors import ConfigError
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.data_checks import study_notes
+from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.plan import describe_networks
 from decentral.launch.plan.study import Study
 from decentral.network import tcp

@@ -13,7 +13,7 @@ from decentral import INFINITE_NS
 from decentral.errors import ConfigError
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.data_checks import study_notes
+from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import Study
 from decentral.network.timeline import ChangingLinks
 from tests.support.harness import make_algorithm_arm

@@ -10,7 +10,7 @@ import pytest
 
 import decentral
 from decentral.errors import ConfigError
-from decentral.launch.plan.data_checks import study_notes
+from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import Study, build_study
 from decentral.launch.progress.display import Progress, format_round_range
 from tests.support.gradient_algorithms import MODULE, Pattern

@@ -16,8 +16,9 @@ from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import ConfigError
 from decentral.launch.experiment.registry import built_in_components
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.data_checks import TRIAL_ROUNDS, check_with_data, study_notes, target_note
+from decentral.launch.plan.data_checks import TRIAL_ROUNDS, check_with_data
 from decentral.launch.plan.dry_run import emulate_first_rounds
+from decentral.launch.plan.notes import study_notes, target_note
 from decentral.launch.plan.predict import predict
 from decentral.launch.plan.study import Study, build_study, load_study_file, without_training
 from decentral.launch.progress.display import Progress
@@ -277,6 +278,7 @@ def test_note_if_models_are_too_large_for_a_trial_run(
     study = load_digits_study(tmp_path, "algorithm='decentral.nodes.dpsgd:DPsgd'")
     assert study_notes(study, {}) == []
     monkeypatch.setattr("decentral.launch.plan.data_checks.MAX_TRIAL_BYTES", 10**5)
+    monkeypatch.setattr("decentral.launch.plan.notes.MAX_TRIAL_BYTES", 10**5)
     (note,) = study_notes(study, {})
     assert note.endswith("the models of 40 nodes need more than 100 kB; validate it with fewer nodes")
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from decentral.errors import ConfigError
-from decentral.launch.plan.data_checks import check_with_data, study_notes
+from decentral.launch.plan.data_checks import check_with_data
+from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import Study, build_study
 from tests.support.gradient_algorithms import MODULE, make_arm
 from tests.support.harness import run_for_outcome, write_and_load_experiment

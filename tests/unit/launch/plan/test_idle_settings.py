@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from decentral.launch.plan.data_checks import study_notes
+from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import build_study
 from tests.support.harness import write_and_load_experiment
 

@@ -16,7 +16,7 @@ from decentral.launch.progress.display import (
     format_duration,
     make_display,
 )
-from decentral.launch.session import CheckpointHint, SlowEvaluationHint
+from decentral.launch.progress.hints import CheckpointHint, SlowEvaluationHint
 from tests.support.manual_display import ManualClock, start_display
 
 

@@ -1,0 +1,471 @@
+"""Notes about settings that are valid, but that the user should know about before a run."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from math import ceil, inf
+
+import numpy as np
+
+from decentral import INFINITE_NS, NS_PER_S
+from decentral.breakpoints import skip_breakpoints
+from decentral.errors import (
+    format_problem,
+    format_toml_value,
+    merge_arm_problems,
+)
+from decentral.launch.experiment.algorithm_traits import read_traits
+from decentral.launch.experiment.registry import (
+    algorithm_has_field,
+    custom_module_name,
+    resolve,
+)
+from decentral.launch.experiment.run import JobSpec
+from decentral.launch.experiment.schema import Arm
+from decentral.launch.experiment.traffic import RoundTraffic, has_irregular_traffic
+from decentral.launch.hosts.requirements import format_bytes
+from decentral.launch.plan.aggregation_checks import describe_bypassed_rule
+from decentral.launch.plan.compose import SharedCache
+from decentral.launch.plan.data_checks import (
+    MAX_TRIAL_BYTES,
+    describe_undefined,
+    find_steps_per_round,
+    find_training_calls,
+    find_undefined_metrics,
+    is_too_large_for_trial,
+    samples_key,
+)
+from decentral.launch.plan.durations import estimate_round_s, sample_links, send_times_s, slowest_send_time_s
+from decentral.launch.plan.equivalent_arms import equivalent_arm_notes
+from decentral.launch.plan.gradient_checks import describe_unused_optimizer
+from decentral.launch.plan.idle_settings import describe_idle_settings
+from decentral.launch.plan.per_node import local_test_set_notes, per_node_notes
+from decentral.launch.plan.plan import representative_jobs
+from decentral.launch.plan.sample_notes import (
+    describe_augmented_evaluation,
+    describe_old_numbering,
+    describe_unseeded_data,
+)
+from decentral.launch.plan.schedule_checks import describe_schedule_speed
+from decentral.launch.plan.servers import describe_server
+from decentral.launch.plan.shared_compute import unequal_compute_notes
+from decentral.launch.plan.study import Study
+from decentral.launch.plan.traffic import estimate_traffic
+from decentral.launch.trainers.local import load_learning
+from decentral.network import tcp
+from decentral.notes import Note
+from decentral.training.interfaces import LoadedTask
+
+MIN_EXPECTED_ROUNDS = 5
+"""Warn if the time limit ends a job after fewer rounds than this, which is seldom intended."""
+MAX_TARGET_CHECK_SEEDS = 3
+"""Number of seeds whose untrained models are evaluated against the target."""
+MAX_DURATION_RATIO = 2
+"""Warn if one arm lasts this many times as long as another, as their final results are not comparable."""
+MAX_TIMELINE_CHANGES = 20
+"""Maximum number of timeline changes at which the effect of TCP is estimated."""
+MANY_NODES, MANY_TRANSFERS = 1000, 10_000
+"""With this many nodes or simultaneous TCP transfers, ``network.sharing_tolerance`` halves the CPU time."""
+_TOLERANCE = 1e-9
+
+
+def collect_notes(study: Study, fallbacks: Mapping[str, str]) -> list[Note]:
+    """Return the notes that a run shows to the user and stores in its manifest.
+
+    A note that applies to all arms appears only once.
+
+    Args:
+        study: the validated experiment with all its jobs.
+        fallbacks: a note for each arm whose model cannot use the fastest training implementation (see
+            ``engine_choice.fallback_notes``).
+    """
+    cache = SharedCache()
+    arm_notes = merge_arm_problems(
+        {f'arm "{job.arm.name}"': _job_notes(job, fallbacks, cache) for job in study.first_jobs}
+    )
+    texts = [
+        *equivalent_arm_notes(study.first_jobs),
+        *arm_notes,
+        *describe_idle_settings(study.jobs),
+        *unequal_compute_notes(study.jobs),
+        *_missing_topology_notes(study.first_jobs),
+        *_duration_notes(representative_jobs(study)),
+    ]
+    return [*map(Note, texts), *_tcp_notes(study.first_jobs)]
+
+
+def study_notes(study: Study, fallbacks: Mapping[str, str]) -> list[str]:
+    """Return the texts of the notes from ``collect_notes``."""
+    return [note.text for note in collect_notes(study, fallbacks)]
+
+
+def _job_notes(job: JobSpec, fallbacks: Mapping[str, str], cache: SharedCache) -> list[str]:
+    world, fallback = job.world, fallbacks.get(job.arm.name)
+    derivations = {"topology": getattr(world.topology, "made_of", None), "network": world.network.made_of}
+    return (
+        _setting_warnings(job.arm, world.compute.nominal_ns / NS_PER_S)
+        + _few_evaluations_notes(job)
+        + _skipped_trial_notes(job)
+        + describe_unused_optimizer(job, partial(find_training_calls, job, cache))
+        + describe_schedule_speed(job, partial(find_steps_per_round, job, cache))
+        + _adversary_notes(job)
+        + describe_bypassed_rule(job)
+        + describe_server(job)
+        + _window_note(job)
+        + _exact_sharing_note(job)
+        + per_node_notes(job.arm)
+        + cache(partial(local_test_set_notes, job), "test sets", job.training.untrained, samples_key(job))
+        + cache(partial(_undefined_metric_notes, job), samples_key(job))
+        + cache(partial(describe_augmented_evaluation, job), "augmented", samples_key(job))
+        + cache(partial(describe_old_numbering, job), "numbering", samples_key(job))
+        + cache(partial(describe_unseeded_data, job), "unseeded", job.arm.data.name, repr(job.training.task))
+        + ([] if fallback is None else [fallback])
+        + [f"{component}: {text}" for component, text in derivations.items() if text is not None]
+        + ([] if world.timeline is None else list(world.timeline.notes))
+    )
+
+
+def _missing_topology_notes(jobs: Sequence[JobSpec]) -> Iterator[str]:
+    """Yield a note if a custom algorithm can reach all nodes while other arms are limited to a topology.
+
+    An algorithm gets no note if its class declares with ``topology = None`` that it uses no graph.
+    """
+    arm_with_topology = next((job.arm for job in jobs if job.arm.topology is not None), None)
+    unlimited = [job for job in jobs if job.arm.topology is None and job.world.server is None]
+    for name in dict.fromkeys(job.arm.algorithm.name for job in unlimited):
+        if arm_with_topology is not None and custom_module_name(name) is not None:
+            has_field = algorithm_has_field(name, "topology")
+            if not has_field and read_traits(resolve("algorithm", name)).declines_topology:
+                continue
+            message = (
+                "this algorithm uses no topology, so node.peers contains all other nodes, but arm "
+                f"{format_toml_value(arm_with_topology.name)} is limited to a topology"
+            )
+            advice = (
+                "to use a topology, set one in this arm"
+                if has_field
+                else "to use the topology, add a field named topology and choose recipients from "
+                "node.partners(self.topology). If the algorithm is meant to have no graph, add the line "
+                "topology: ClassVar[None] = None to its class"
+            )
+            yield format_problem("algorithm.name", name, message, advice)
+
+
+def _duration_notes(jobs: Sequence[JobSpec]) -> Iterator[str]:
+    """Yield a warning if one arm reaches ``run.max_rounds`` much earlier in emulated time than another.
+
+    The arms' final results would then come from very different training times.
+    """
+    if all(job.world.synchronous for job in jobs) or any(job.depends_on_machine_speed for job in jobs):
+        return
+    ends_s = {job: min(_max_rounds_duration_s(job), job.arm.run.time_limit_s or inf) for job in jobs}
+    first, last = min(jobs, key=ends_s.__getitem__), max(jobs, key=ends_s.__getitem__)
+    if ends_s[last] > MAX_DURATION_RATIO * ends_s[first] and ends_s[first] != first.arm.run.time_limit_s:
+        message = " and ".join(
+            f"arm {format_toml_value(job.arm.name)} ends after about {ends_s[job]:.2g} s"
+            for job in (first, last)
+        )
+        advice = (
+            "to compare them at the same time, replace run.max_rounds with run.time_limit_s = "
+            f"{ends_s[last]:.2g}"
+        )
+        yield format_problem(
+            "run.max_rounds", first.arm.run.max_rounds, f"{message} of emulated time", advice
+        )
+
+
+def _max_rounds_duration_s(job: JobSpec) -> float:
+    """Estimate the emulated seconds that the slowest node needs for ``run.max_rounds`` rounds.
+
+    The result is infinite if the job has no limit on rounds.
+    """
+    return inf if job.arm.run.max_rounds is None else job.arm.run.max_rounds * estimate_round_s(job)
+
+
+def _tcp_notes(jobs: Sequence[JobSpec]) -> Iterator[Note]:
+    """Yield a warning if the jobs do not emulate TCP, although TCP would make rounds over 10 % longer.
+
+    The warning names the arm that TCP would slow down most.
+    """
+    slowdowns = {
+        job.arm.name: times for job in jobs if (times := _find_worst_tcp_slowdown(job, _tcp_send_times_s))
+    }
+    if not slowdowns:
+        return
+    name, (plain_s, tcp_s, from_s) = min(slowdowns.items(), key=lambda each: each[1][0] / each[1][1])
+    message = f"with TCP, sending would take up to {tcp_s:.3g} s per round instead of {plain_s:.3g} s"
+    if from_s:
+        message = f"from {from_s:g} s on, {message}"
+    if len(jobs) > 1:
+        message += f" (arm {format_toml_value(name)})"
+    yield Note(format_problem("network.tcp", False, message, "set it to true to emulate TCP"), after_run=True)
+
+
+def is_tcp_note(note: str) -> bool:
+    """Return whether ``note`` is the warning that emulating TCP would make rounds noticeably longer.
+
+    This function is kept because it was released. New code reads ``Note.after_run``.
+    """
+    return note.startswith("network.tcp = ")
+
+
+def _find_worst_tcp_slowdown(
+    job: JobSpec, sending_s: Callable[[JobSpec], tuple[float, float] | None]
+) -> tuple[float, float, float] | None:
+    """Find the moment at which TCP slows down sending the most, in a job whose network changes over time.
+
+    Args:
+        job: the job.
+        sending_s: a function that estimates the seconds to send one round's messages on a fixed network. It
+            returns a pair (time without TCP's overhead, time with it), or None if the two are close.
+
+    Returns:
+        (time without the overhead, time with it, seconds since the start of the job) for the worst moment.
+            The result is None if the two times are always close.
+    """
+    timeline, limit_s = job.world.timeline, job.arm.run.time_limit_s or inf
+    shaping = [period for period in job.arm.timeline if period.shapes_traffic]
+    changes_ns = {0, *(at_ns for each in shaping for at_ns in (each.from_ns, each.until_ns))} - {INFINITE_NS}
+    candidates = []
+    for at_ns in sorted(at_ns for at_ns in changes_ns if at_ns < limit_s * NS_PER_S)[:MAX_TIMELINE_CHANGES]:
+        job_at_change = job
+        if timeline is not None:
+            network = timeline.conditions(bisect_right(timeline.changes_ns, at_ns)).network
+            if network.uncontended_bps.min() <= 1:  # an outage
+                continue
+            job_at_change = replace(job, world=replace(job.world, network=network))
+        if times := sending_s(job_at_change):
+            candidates.append((*times, at_ns / NS_PER_S))
+    return max(candidates, key=lambda times: times[1] - times[0], default=None)
+
+
+def _tcp_send_times_s(job: JobSpec) -> tuple[float, float] | None:
+    """Return the seconds needed to send one round's messages, without TCP and with TCP.
+
+    The estimate is for the slowest node. It assumes that every message begins with TCP's slow start, and that
+    there is no other traffic. The result is None if the job already emulates TCP, if its traffic is unknown,
+    or if TCP makes a round at most 10 % longer.
+    """
+    arm, model, network = job.arm, job.world.outline, job.world.network
+    if network.settings.tcp or has_irregular_traffic(arm) or not (traffic := estimate_traffic(job)):
+        return None
+    nbytes = ceil(model.parameters * model.value_bytes / arm.fragments.count)
+    wire_bytes = tcp.wire_bytes(nbytes)
+    bps, round_trip_ns = sample_links(job)
+    pauses_ns = tcp.slow_start_ns(8 * wire_bytes, bps, round_trip_ns)
+    pauses_ns += round_trip_ns  # the sender waits for the acknowledgment
+    plain_s = slowest_send_time_s(job, traffic.messages, nbytes)
+    tcp_s = slowest_send_time_s(job, traffic.messages, wire_bytes, pauses_ns)
+    round_s = plain_s + job.world.compute.nominal_ns / NS_PER_S
+    return (plain_s, tcp_s) if tcp_s - plain_s > 0.1 * round_s else None
+
+
+def _exact_sharing_note(job: JobSpec) -> list[str]:
+    """Return a note if approximate bandwidth sharing would make the job much faster to emulate.
+
+    The cost of exact sharing per message grows with the numbers of nodes and of simultaneous transfers. If
+    the algorithm's traffic is irregular, the estimate assumes one transfer per node.
+    """
+    settings, n = job.world.network.settings, job.arm.nodes
+    if not settings.tcp or settings.sharing_tolerance is not None:
+        return []
+    traffic = None if has_irregular_traffic(job.arm) else estimate_traffic(job)
+    limits = [limit for limit in (settings.concurrency, settings.incoming) if limit != "all"]
+    transfers = round(n * min(1 if traffic is None else traffic.messages, n - 1, *limits))
+    if not transfers or (n < MANY_NODES and transfers < MANY_TRANSFERS):
+        return []
+    problem = f"sharing the bandwidth exactly among up to {transfers:,} simultaneous TCP transfers is slow"
+    advice = "set it to 0.02 for a faster emulation, in which a link's load can be wrong by up to 2 %"
+    return [format_problem("network.sharing_tolerance", None, problem, advice)]
+
+
+def _window_note(job: JobSpec) -> list[str]:
+    """Return a note if Linux's default TCP buffers would make rounds more than a tenth longer."""
+    network, model_bytes = job.world.network, job.world.outline.model_bytes
+    if network.real or network.settings.tcp_window_bytes or model_bytes <= tcp.LINUX_WINDOW_BYTES:
+        return []
+    traffic = estimate_traffic(job) or (
+        RoundTraffic(messages=1.0, models=1.0) if has_irregular_traffic(job.arm) else None
+    )
+    if traffic is None or not traffic.messages:
+        return []
+    nbytes = ceil(traffic.models * model_bytes / traffic.messages)
+    times = _find_worst_tcp_slowdown(job, partial(_window_limited_s, traffic.messages, nbytes))
+    if times is None:
+        return []
+    unlimited_s, limited_s, from_s = times
+    expectation = (
+        f"Linux's default TCP buffers would raise the time to send {traffic.messages:.3g} x "
+        f"{format_bytes(nbytes)} from about {unlimited_s:.3g} s to {limited_s:.3g} s"
+    )
+    if from_s:
+        expectation = f"from {from_s:g} s on, {expectation}"
+    also = "" if network.settings.tcp else " and network.tcp to true"
+    advice = f"set it to {tcp.LINUX_WINDOW_BYTES}{also} to emulate these buffers"
+    return [format_problem("network.tcp_window_bytes", None, expectation, advice)]
+
+
+def _window_limited_s(messages: float, nbytes: int, job: JobSpec) -> tuple[float, float] | None:
+    """Estimate how much Linux's default TCP window would slow down the sending of one round's messages.
+
+    A node sends ``messages`` messages of ``nbytes`` each. The result is its sending time in seconds with an
+    unlimited window and with the default window. TCP's slow start is ignored. The result is None if the
+    default window makes a round at most 10 % longer.
+    """
+    wire_bytes = tcp.wire_bytes(nbytes)
+    bps, round_trip_ns = sample_links(job)
+    waits_ns = tcp.window_wait_ns(nbytes, tcp.LINUX_WINDOW_BYTES, bps, round_trip_ns)
+    unlimited_s = send_times_s(job, messages, wire_bytes, round_trip_ns)
+    limited_s = send_times_s(job, messages, wire_bytes, round_trip_ns + waits_ns)
+    if job.world.synchronous:  # All nodes wait for the slowest one.
+        before_s, after_s = float(unlimited_s.max()), float(limited_s.max())
+    else:
+        node = np.argmax(limited_s - 1.1 * unlimited_s)
+        before_s, after_s = float(unlimited_s[node]), float(limited_s[node])
+    round_s = before_s + job.world.compute.nominal_ns / NS_PER_S
+    return (before_s, after_s) if after_s - before_s > 0.1 * round_s else None
+
+
+def _skipped_trial_notes(job: JobSpec) -> list[str]:
+    """Return a note if the short test run of a user's algorithm was skipped because of the models' size."""
+    name = job.arm.algorithm.name
+    if custom_module_name(name) is None or not is_too_large_for_trial(job):
+        return []
+    message = (
+        f"the trial run of this algorithm was skipped, because the models of {job.arm.nodes} nodes need "
+        f"more than {format_bytes(MAX_TRIAL_BYTES)}"
+    )
+    return [format_problem("algorithm.name", name, message, "validate it with fewer nodes")]
+
+
+def _adversary_notes(job: JobSpec) -> list[str]:
+    """Return a note that the metrics cover only honest nodes, if the job has adversaries."""
+    if not (adversaries := job.world.adversaries):
+        return []
+    n, settings = job.arm.nodes, job.arm.adversaries
+    message = f"{len(adversaries)} of {n} nodes are adversaries ({settings and settings.attack.name})"
+    honest_nodes = f"only the {n - len(adversaries)} honest nodes"
+    return [
+        f"{message}: metrics, consensus distance and the averaged model include {honest_nodes}, "
+        "but traffic includes all nodes"
+    ]
+
+
+def _undefined_metric_notes(job: JobSpec) -> list[str]:
+    """Return a note for each metric of a custom task that is undefined on some nodes.
+
+    This loads the task's data.
+    """
+    if job.training.untrained or custom_module_name(job.arm.data.name) is None:
+        return []
+    undefined = find_undefined_metrics(job, job.training.task.load())
+    return [
+        *dict.fromkeys(
+            f"{describe_undefined(job, *each)}; averages include only the other nodes" for each in undefined
+        )
+    ]
+
+
+_FRAGMENTING_ALGORITHMS = ("mosaic", "divshare", "shatter")
+"""Algorithms that are only useful with more than one fragment."""
+
+
+def _setting_warnings(arm: Arm, round_s: float) -> list[str]:
+    """Return warnings about valid settings that probably make the arm's results useless, such as ``lr = 0``.
+
+    ``round_s`` is the training time per round in seconds, or 0 if that time has not been measured yet.
+    """
+    settings, warnings, name = arm.run, [], arm.algorithm.name
+    if arm.train.mode != "none" and arm.train.learning_rates == [0]:
+        warnings.append(
+            format_problem("train.lr", 0, "the models will not learn anything", "use for example 0.05")
+        )
+    if name in _FRAGMENTING_ALGORITHMS and "count" not in arm.fragments.model_fields_set:
+        message = f"with the default of one fragment, {name} sends whole models"
+        warnings.append(
+            format_problem("fragments.count", arm.fragments.count, message, "set it, for example to 4")
+        )
+    uneven = (
+        arm.compute.jitter or arm.compute.slow_nodes or arm.algorithm.settings.get("steps_dist") != "fixed"
+    )
+    if name == "swarm" and settings.clock == "virtual" and not uneven:
+        message = (
+            "all nodes request exchanges at the same moment, and a node with two overlapping exchanges "
+            "overshoots the average"
+        )
+        warnings.append(format_problem("compute.jitter", arm.compute.jitter, message, "use for example 0.5"))
+    if arm.network.name == "real" and not round_s:
+        message = "on the real network, the compute time of a round is the actual training time"
+        warnings.append(
+            format_problem(
+                "compute.time_per_round",
+                arm.compute.time_per_round,
+                message,
+                "to make rounds longer, set a number of seconds",
+            )
+        )
+    if settings.clock == "virtual":
+        rounds = (
+            ceil(settings.time_limit_s / round_s)
+            if settings.time_limit_s and round_s
+            else MIN_EXPECTED_ROUNDS
+        )
+        if rounds < min(MIN_EXPECTED_ROUNDS, settings.max_rounds or MIN_EXPECTED_ROUNDS):
+            message = (
+                f"the job ends after only {rounds} round{'s' * (rounds > 1)} of {round_s:g} s "
+                "(compute.time_per_round)"
+            )
+            advice = "use a longer time limit or shorter rounds"
+            warnings.append(format_problem("run.time_limit_s", settings.time_limit_s, message, advice))
+    return warnings
+
+
+def _few_evaluations_notes(job: JobSpec) -> list[str]:
+    """Return a note if the job is so short that models are evaluated only at its start and end."""
+    settings = job.arm.run
+    first_evaluation, unit = float(settings.test_after), "rounds"
+    limits: dict[str, float | None] = {"max_rounds": settings.max_rounds}
+    if settings.clock == "virtual":
+        first_evaluation, unit = settings.test_every_s or 0.0, "s"
+        rounds_s = (settings.max_rounds or 0) * job.world.compute.nominal_ns / NS_PER_S
+        if 0 < rounds_s <= first_evaluation * (1 + _TOLERANCE):  # waiting for messages also takes time
+            rounds_s = _max_rounds_duration_s(job)
+        limits = {"time_limit_s": settings.time_limit_s, "max_rounds": rounds_s}
+    for key, end in limits.items():
+        if end and end <= first_evaluation * (1 + _TOLERANCE):
+            when = "before" if end < first_evaluation * (1 - _TOLERANCE) else "at"
+            message = f"the job ends {when} the first periodic evaluation (after {first_evaluation:g} {unit})"
+            advice = "set run.test_after = 1 or make the job longer"
+            return [
+                format_problem(
+                    f"run.{key}",
+                    getattr(settings, key),
+                    f"{message}, so each curve has only two points",
+                    advice,
+                )
+            ]
+    return []
+
+
+@skip_breakpoints()
+def target_note(study: Study) -> list[str]:
+    """Return a warning if an untrained model already reaches the experiment's target, such as an accuracy.
+
+    ``study`` is the validated experiment with all its jobs. This function loads the dataset.
+    """
+    target, trained = study.experiment.target, [job for job in study.jobs if not job.training.untrained]
+    if target is None or not trained:
+        return []
+    tasks: dict[str, LoadedTask] = {}
+    for job in [job for job in trained if job.arm.name == trained[0].arm.name][:MAX_TARGET_CHECK_SEEDS]:
+        # All arms learn the same task.
+        learning, metric = load_learning(job.training, tasks), job.world.outline.metric
+        value = learning.evaluation(None).evaluate(learning.initial(0), final=False)[0][metric.name]
+        if value >= target if metric.higher_is_better else value <= target:
+            finding = f"the untrained model of seed {job.seed} already has {metric.name} {value:.3g}"
+            message = f"{finding}, so it meets the target without training"
+            return [format_problem("target", target, message, "choose a harder target")]
+    return []
