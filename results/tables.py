@@ -679,7 +679,9 @@ def describe_compute_time(settings: Mapping[str, Any]) -> str:
     """Return a description of how an arm's compute time is determined, or "" if its settings do not say."""
     compute = settings.get("compute", {})
     rule = compute.get("time_per_round", "")
-    if rule == "match_comm":
+    if compute.get("time_per_step"):
+        rule = f"{compute['time_per_step']:g} s per local step"
+    elif rule == "match_comm":
         recipients = compute.get("recipients")
         extra = f", recipients = {recipients}" if recipients else ""
         rule = f"match_comm ({compute.get('match_comm', 'nominal')}{extra})"

@@ -50,6 +50,7 @@ _NON_COMPONENT_KEYS = {"data": ("partition", "validation")}
 """Keys in a component's table that are not settings of that component."""
 _EXCLUSIVE_KEYS = {
     "train": {"local_steps": "full_epochs", "full_epochs": "local_steps"},
+    "compute": {"time_per_step": "time_per_round", "time_per_round": "time_per_step"},
     "adversaries": {"count": "nodes", "nodes": "count"},
 }
 _MAX_PROBLEMS = 100
@@ -514,6 +515,7 @@ def _build_draft(document: Table, changes: list[Override], problems: list[str], 
         ("--set" if each.arm is None else f'--set of arm "{each.arm}"', each.table) for each in changes
     ]
     problems += _find_sweep_conflicts(swept, sources)
+    problems += _find_replaced_compute_times(swept, sources)
     tables = tuple(merged_tables) if swept else ()
     merged_tables = [merge_tables(table, _first_sweep_values(swept)) for table in merged_tables]
     arms: list[Arm] = []
@@ -620,6 +622,21 @@ def _find_sweep_conflicts(sweep: Mapping[str, Any], sources: Sequence[tuple[str,
                     )
                     advice = "add the value to [sweep], or remove this setting"
                     yield f"{label}: {format_problem(key, value, expectation, advice)}"
+
+
+def _find_replaced_compute_times(
+    sweep: Mapping[str, Any], sources: Sequence[tuple[str, Table]]
+) -> Iterator[str]:
+    """Yield an error message if a swept time per step would replace a time per round, or the reverse."""
+    swept = {key for line in sweep for key in split_sweep_keys(line)}
+    if {"compute.time_per_step", "compute.time_per_round"} <= swept:
+        yield "[sweep] has both compute.time_per_step and compute.time_per_round; remove one of the two"
+    for key, other in _EXCLUSIVE_KEYS["compute"].items():
+        for label, table in sources:
+            if f"compute.{other}" in swept and (value := _look_up(table, f"compute.{key}")) is not None:
+                expectation = f"compute.{other} in [sweep] would replace this setting"
+                problem = format_problem(f"compute.{key}", value, expectation, "remove one of the two")
+                yield f"{label}: {problem}"
 
 
 def _inherited_entries(top: Table) -> Table:

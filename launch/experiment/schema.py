@@ -443,7 +443,7 @@ class RunSettings(Settings):
         clock: the clock that a job uses. `virtual` is emulated time, and `wall` is wall-clock time. A job
             with `network.name = "real"` always uses wall-clock time.
         test_after: number of rounds between two evaluations. In emulated time, evaluations happen at a fixed
-            interval of `test_after` times `compute.time_per_round` seconds. If this interval differs between
+            interval of `test_after` times the compute time of a round. If this interval differs between
             arms, all arms use the shortest one.
         test_every_s: emulated seconds between two evaluations, as an alternative to `test_after`.
         init: how models are initialized. `common` gives all nodes the same model. `independent` gives each
@@ -459,8 +459,7 @@ class RunSettings(Settings):
             as lost. This key applies if all arms have `on_node_failure = "restart"`.
         failure_deadline_s: how many seconds the remaining nodes wait for a failed node before they continue
             without it. This key applies with `on_node_failure = "continue"`. In emulated time, the default is
-            the training time of one round (`compute.time_per_round`). In wall-clock time, the default is 1
-            second.
+            the training time of one round. In wall-clock time, the default is 1 second.
         merge_at_end: whether all nodes average their models once more after the last round. This final
             averaging sends messages over the network, so it takes time like any other communication.
         stop_at_target: whether a job ends shortly after it has reached the experiment's `target`. The time to
@@ -551,10 +550,13 @@ class EvaluateSettings(Settings):
 class ComputeSettings(Settings):
     """How much emulated time a node needs for the local training of one round.
 
-    ``time_per_round`` sets the nominal compute time, which is the time of a normal node without jitter. It
-    can be a number of seconds, ``"measured"`` or ``"match_comm"``. With ``"measured"``, it is the time that
-    training takes on this machine. With ``"match_comm"``, computing takes as long as communicating, as in
-    Appendix B of the DivShare paper. ``slow_factor`` and ``jitter`` apply in all three cases.
+    The nominal compute time is the time of a normal node for one round, without jitter. Set either
+    ``time_per_step`` or ``time_per_round``. With ``time_per_step``, an arm with more local steps has longer
+    rounds. With ``time_per_round``, such an arm has a faster processor.
+
+    ``time_per_round`` can be a number of seconds, ``"measured"`` or ``"match_comm"``. With ``"measured"``, it
+    is the time that training takes on this machine. With ``"match_comm"``, computing takes as long as
+    communicating, as in Appendix B of the DivShare paper. ``slow_factor`` and ``jitter`` apply in all cases.
 
     A node's compute time is proportional to its number of local steps. With ``train.full_epochs``, or with a
     list for ``train.local_steps``, nodes can have different numbers of steps. The nominal time then applies
@@ -564,6 +566,8 @@ class ComputeSettings(Settings):
     computes for the given number of seconds, or for the actual training time if that is longer.
 
     Args:
+        time_per_step: how long one local step takes, in emulated seconds, before `slow_factor` and `jitter`
+            are applied. The time does not depend on the batch size. This key replaces `time_per_round`.
         time_per_round: how long the local training of one round takes, in emulated seconds, before
             `slow_factor` and `jitter` are applied. With `"measured"`, decentral uses the time that training
             takes on this machine. With `"match_comm"`, training takes as long as the communication of one
@@ -584,6 +588,7 @@ class ComputeSettings(Settings):
             time of each round is multiplied by a random factor between 0.9 and 1.1.
     """
 
+    time_per_step: Annotated[float, Field(gt=0, le=1e6, examples=[0.0025])] | None = None
     time_per_round: Annotated[float, Field(gt=0, le=1e6)] | Literal["match_comm", "measured"] = 1.0
     match_comm: Literal["nominal", "calibrated"] = "nominal"
     recipients: Annotated[int, Field(ge=1, examples=[6])] | None = None
@@ -591,6 +596,20 @@ class ComputeSettings(Settings):
     slow_factor: Annotated[float, Field(ge=1, le=1e6)] = 5.0
     slow_which: Literal["random", "first"] = "random"
     jitter: Annotated[float, Field(ge=0, lt=1)] = 0.0
+
+    @model_validator(mode="after")
+    def _check_consistency(self) -> ComputeSettings:
+        if self.time_per_step is not None and "time_per_round" in self.model_fields_set:
+            other = f"time_per_round = {format_toml_value(self.time_per_round)}"
+            expectation = f"cannot be set together with {other}"
+            raise validation_error(expectation, "remove one of the two", "time_per_step", self.time_per_step)
+        return self
+
+    @model_serializer(mode="wrap")
+    def _omit_unused_time(self, serialize: SerializerFunctionWrapHandler) -> Any:
+        """Write only the time that applies, so that jobs without ``time_per_step`` keep their identity."""
+        unused = "time_per_step" if self.time_per_step is None else "time_per_round"
+        return {key: value for key, value in serialize(self).items() if key != unused}
 
 
 class CheckpointSettings(Settings):

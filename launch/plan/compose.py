@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
+from statistics import fmean
 from typing import Any, TypeVar
 
 from decentral import NS_PER_S
@@ -43,6 +44,7 @@ from decentral.launch.plan.servers import (
 )
 from decentral.launch.plan.size_checks import check_graphs, check_nodes
 from decentral.launch.plan.traffic import estimate_matched_traffic
+from decentral.launch.trainers.sample_selection import partition_samples
 from decentral.mixing import Fragmenter, Mixer, make_aggregating_mixer
 from decentral.network.contacts import Contacts, Path, RadioBandwidths, find_contacts
 from decentral.network.formats.timeline_files import load_timeline_file, read_timeline_file
@@ -74,8 +76,9 @@ class SharedCache:
 
 
 def compose_job(arm: Arm, seed: int, cache: SharedCache | None = None) -> JobSpec:
-    """Build the specification of the job that runs ``arm`` with ``seed``. No dataset is read.
+    """Build the specification of the job that runs ``arm`` with ``seed``.
 
+    The dataset is read only if the arm has both ``compute.time_per_step`` and ``train.full_epochs``.
     Pass the same ``cache`` for jobs that are built together, so that they share their common objects.
 
     Raises:
@@ -259,6 +262,10 @@ def _find_conflicting_settings(arm: Arm) -> Iterator[str]:
             "set compute.time_per_round to a number of seconds, and use emulated time or the real network"
         )
         yield format_problem(key, value, expectation, advice)
+    if arm.train.mode == "none" and arm.train.full_epochs and arm.compute.time_per_step:
+        expectation = "a job without training reads no data, so the steps of train.full_epochs are unknown"
+        advice = "set train.local_steps or compute.time_per_round"
+        yield format_problem("compute.time_per_step", arm.compute.time_per_step, expectation, advice)
     if arm.checkpoint.enabled and wall:
         expectation = "checkpoints are available only in emulated time"
         advice = 'remove the checkpoint table or set run.clock = "virtual"'
@@ -521,17 +528,36 @@ def _nominal_compute_ns(job: JobSpec, preset: Any, cache: SharedCache) -> int:
     arm, time_per_round = job.arm, job.arm.compute.time_per_round
     if time_per_round == "measured" or (job.world.network.real and isinstance(time_per_round, str)):
         return 0
-    round_ns = (
-        _communication_time_ns(job, preset, cache)
-        if time_per_round == "match_comm"
-        else time_per_round * NS_PER_S
-    )
+    if arm.compute.time_per_step is not None:
+        round_ns = arm.compute.time_per_step * fmean(count_local_steps(job, cache)) * NS_PER_S
+    elif time_per_round == "match_comm":
+        round_ns = _communication_time_ns(job, preset, cache)
+    else:
+        round_ns = time_per_round * NS_PER_S
     nominal_ns = max(1, round(round_ns))
     limit_s, shortest_round_s = arm.run.time_limit_s, nominal_ns * (1 - arm.compute.jitter) / NS_PER_S
     if limit_s is not None and arm.run.clock == "virtual" and limit_s < shortest_round_s:
         expectation = f"no node would finish a local round, which takes {nominal_ns / NS_PER_S:g} s"
         raise ConfigError(format_problem("run.time_limit_s", limit_s, expectation, "use a longer time limit"))
     return nominal_ns
+
+
+def count_local_steps(job: JobSpec, cache: SharedCache) -> list[int]:
+    """Return each node's number of local steps per round. With ``train.full_epochs``, this reads the data."""
+    counts = count_samples(job, cache) if job.arm.train.full_epochs else [0] * job.arm.nodes
+    return [job.training.local_steps_for(count, node) for node, count in enumerate(counts)]
+
+
+def count_samples(job: JobSpec, cache: SharedCache) -> list[int]:
+    """Load and partition the job's data, and return each node's number of training samples."""
+    training = job.training
+
+    def count() -> list[int]:
+        training.task.check()
+        loaded = cache(training.task.load, "loaded", training.task_key)
+        return [len(shard) for shard in partition_samples(training, loaded)]
+
+    return cache(count, "samples", job.arm.data.model_dump_json(), job.arm.nodes, job.seed)
 
 
 def _communication_time_ns(job: JobSpec, preset: Any, cache: SharedCache) -> int:

@@ -414,9 +414,9 @@ def _setting_warnings(arm: Arm, round_s: float) -> list[str]:
             else MIN_EXPECTED_ROUNDS
         )
         if rounds < min(MIN_EXPECTED_ROUNDS, settings.max_rounds or MIN_EXPECTED_ROUNDS):
+            key = "time_per_round" if arm.compute.time_per_step is None else "time_per_step"
             message = (
-                f"the job ends after only {rounds} round{'s' * (rounds > 1)} of {round_s:g} s "
-                "(compute.time_per_round)"
+                f"the job ends after only {rounds} round{'s' * (rounds > 1)} of {round_s:g} s (compute.{key})"
             )
             advice = "use a longer time limit or shorter rounds"
             warnings.append(format_problem("run.time_limit_s", settings.time_limit_s, message, advice))

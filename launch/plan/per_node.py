@@ -62,7 +62,7 @@ def per_node_notes(arm: Arm) -> list[str]:
         notes.append(f"each node has its own learning rate, from {rates[0]:g} to {rates[-1]:g}")
     if isinstance(train.local_steps, tuple) and len(steps := train.step_counts) > 1:
         note = f"each node has its own number of local steps, from {steps[0]} to {steps[-1]}"
-        if arm.run.clock == "virtual":
+        if arm.run.clock == "virtual" and arm.compute.time_per_step is None:
             note += f"; compute.time_per_round is the time for their mean, {fmean(train.local_steps):g} steps"
         notes.append(note)
     return notes

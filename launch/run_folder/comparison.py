@@ -93,7 +93,7 @@ class _StoredJob:
         """The reason why no repetition is expected to give the same results, or None."""
         if self.arm["run"]["clock"] == "wall":
             return "a job in real time is not reproducible"
-        if self.arm["compute"]["time_per_round"] == "measured":
+        if self.arm["compute"].get("time_per_round") == "measured":
             return 'a job with compute.time_per_round = "measured" is not reproducible'
         return "a job that lost a node is not reproducible" if self.entry.get("lost") else None
 
