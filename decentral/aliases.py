@@ -265,6 +265,7 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "users_code": ":translate_user_errors",
     },
     "launch.plan.same_models": {"*": "launch.plan.equivalent_arms", "same_models": ":equivalent_arm_notes"},
+    "launch.plan.shared_compute": {"unequal_compute_notes": "launch.plan.fairness:describe_unequal_jobs"},
     "launch.plan.sizes": {"*": "launch.plan.size_checks"},
     "launch.plan.study": {
         "load": ":load_study_file", "study_of": ":build_study", "untrained": ":without_training",

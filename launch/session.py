@@ -52,6 +52,7 @@ from decentral.launch.plan.engine_choice import (
     uncompiled_arms,
 )
 from decentral.launch.plan.executor_choice import adapt_executor, choose_executor
+from decentral.launch.plan.fairness import describe_unequal_jobs
 from decentral.launch.plan.notes import collect_notes
 from decentral.launch.plan.plan import check_hosts
 from decentral.launch.plan.study import Study, build_study
@@ -375,6 +376,9 @@ def _start_run(
     for note in notes:
         if not note.after_run:
             display.show(note)
+    # The manifest does not store these warnings, because the report finds them in the run's files.
+    for warning in describe_unequal_jobs(study.jobs, experiment):
+        display.show(Note.warning(warning))
     with _open_session(study.jobs, options, display, cluster) as session:
         arms = (untuned or experiment).arms
         input_files = {path: content for arm in arms for path, content in read_input_files(arm).items()}

@@ -42,6 +42,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     from decentral.launch.plan.data_checks import check_with_data
     from decentral.launch.plan.engine_choice import choose_engines, describe_engines, fallback_notes
     from decentral.launch.plan.executor_choice import choose_executor, describe_default_executor
+    from decentral.launch.plan.fairness import describe_unequal_jobs
     from decentral.launch.plan.notes import collect_notes, target_note
     from decentral.launch.plan.plan import (
         PLAN_HEADER,
@@ -80,6 +81,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         *map(Note, tuning_notes),
         *collect_notes(study, fallback_notes(engines)),
         *map(Note, target_note(study)),
+        *map(Note.warning, describe_unequal_jobs(study.jobs, study.experiment)),
     ]
     for note in notes:
         typer.echo(note)

@@ -51,7 +51,6 @@ from decentral.launch.plan.sample_notes import (
 )
 from decentral.launch.plan.schedule_checks import describe_schedule_speed
 from decentral.launch.plan.servers import describe_server
-from decentral.launch.plan.shared_compute import unequal_compute_notes
 from decentral.launch.plan.study import Study
 from decentral.launch.plan.traffic import estimate_traffic
 from decentral.launch.trainers.local import load_learning
@@ -90,7 +89,6 @@ def collect_notes(study: Study, fallbacks: Mapping[str, str]) -> list[Note]:
         *equivalent_arm_notes(study.first_jobs),
         *arm_notes,
         *describe_idle_settings(study.jobs),
-        *unequal_compute_notes(study.jobs),
         *_missing_topology_notes(study.first_jobs),
         *_duration_notes(representative_jobs(study)),
     ]

@@ -11,7 +11,6 @@ from contextlib import suppress
 
 from decentral import NS_PER_S
 from decentral.errors import ConfigError, format_problem, format_toml_value
-from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.plan.compose import SharedCache, compose_job
 from decentral.launch.plan.servers import has_server, is_centralized
@@ -51,34 +50,10 @@ def share_compute_times(experiment: Experiment, cache: SharedCache) -> Experimen
     return experiment.model_copy(update={"arms": tuple(map(share, experiment.arms))})
 
 
-def unequal_compute_notes(jobs: Sequence[JobSpec]) -> list[str]:
-    """Return a note if an arm with a server has the ``match_comm`` time of only some of the other arms."""
-    jobs = [job for job in jobs if job.seed == jobs[0].seed]
-    sources = [j for j in jobs if j.arm.compute.time_per_round == "match_comm" and j.world.server is None]
-    for job in (job for job in jobs if job.world.server is not None):
-        is_equal = {
-            other.arm.name: other.world.compute.nominal_ns == job.world.compute.nominal_ns
-            for other in sources
-            if _environment(other.arm) == _environment(job.arm)
-        }
-        if len(set(is_equal.values())) == 2:
-            same, different = (next(name for name in is_equal if is_equal[name] == x) for x in (True, False))
-            return [
-                f"arm {format_toml_value(job.arm.name)} has the compute time of arm "
-                f"{format_toml_value(same)}, but not that of arm {format_toml_value(different)}, because "
-                f"match_comm follows the traffic of each arm; for a fair comparison of times, {_ADVICE}"
-            ]
-    return []
-
-
-def _environment(arm: Arm) -> tuple[object, ...]:
-    """Return the settings that determine how long it takes to send a model."""
-    return arm.nodes, arm.data.name, arm.data.settings, arm.train.optimizer_state, arm.network
-
-
 def _scenario(arm: Arm) -> tuple[object, ...]:
     """Return the settings, apart from the traffic, that determine the compute time with ``match_comm``."""
-    return *_environment(arm), arm.compute.time_per_round, arm.compute.match_comm
+    environment = arm.nodes, arm.data.name, arm.data.settings, arm.train.optimizer_state, arm.network
+    return *environment, arm.compute.time_per_round, arm.compute.match_comm
 
 
 def _check_equal_times(arm: Arm, sources: Sequence[Arm], seeds: Sequence[int], cache: SharedCache) -> None:

@@ -85,6 +85,7 @@ NOT_GENERATED = {
     "describes the experiment, not a job": "name description like seeds target sweep small tune.seeds",
     "needs an input file": "topology:edges data.partition:file network:file network:kollaps mobility:trace "
     "timeline.path timeline.time_factor",
+    "is converted to a time per round before a job starts": "compute.time_per_step",
     "needs a dataset with client IDs": "data.partition:by_group",
     "depends on wall-clock time": "network:real run.clock run.liveness_timeout_s checkpoint.every_s "
     "checkpoint.auto_every_s",

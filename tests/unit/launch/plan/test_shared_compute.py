@@ -8,7 +8,7 @@ import pytest
 
 from decentral.errors import ConfigError
 from decentral.launch.experiment.sweep import tuned_scenario_notes
-from decentral.launch.plan.notes import study_notes
+from decentral.launch.plan.fairness import describe_unequal_jobs
 from decentral.launch.plan.study import Study, build_study
 from decentral.results.scenarios import is_scenario
 from tests.support.harness import write_and_load_experiment
@@ -51,9 +51,12 @@ def test_tuning_is_refused_if_the_variants_differ_in_compute_time(tmp_path: Path
 
 @pytest.mark.parametrize(("sweep", "count"), [(DEGREES, 1), ('"train.lr" = [0.1, 0.2]', 0)])
 def test_a_note_says_if_the_compute_times_differ(sweep: str, count: int, tmp_path: Path) -> None:
-    notes = study_notes(build(tmp_path, sweep), {})
-    assert sum('"dpsgd degree=2", but not that of arm "dpsgd degree=6"' in note for note in notes) == count
-    assert sum("but not that of arm" in note for note in notes) == count
+    notes = describe_unequal_jobs(build(tmp_path, sweep).jobs)
+    assert (
+        sum('"dpsgd degree=2" (and 1 more) and 0.096 s in "dpsgd degree=6"' in note for note in notes)
+        == count
+    )
+    assert len(notes) == count
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,34 @@
+"""Warn before a run if the arms that it will rank together have unequal conditions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from decentral import NS_PER_S
+from decentral.launch.experiment.run import JobSpec
+from decentral.launch.experiment.schema import Experiment
+from decentral.launch.plan.compose import SharedCache, count_local_steps, count_samples
+from decentral.results.arm_conditions import Conditions, find_differences
+
+
+def describe_unequal_jobs(jobs: Sequence[JobSpec], experiment: Experiment | None = None) -> list[str]:
+    """Return a warning, with advice, for each difference in processor speed, links, data or budget.
+
+    If ``experiment`` has a sweep, only the jobs of the same scenario are compared.
+    """
+    ranked = [job for job in jobs if not job.world.centralized] or jobs
+    seed = min((job.seed for job in ranked), default=None)
+    compared = [job for job in ranked if job.seed == seed and not job.training.untrained]
+    if len(compared) < 2:
+        return []
+    cache = SharedCache()
+    conditions = [_read_conditions(job, cache) for job in compared]
+    differences = find_differences(conditions, {} if experiment is None else experiment.resolved())
+    return [f"{each.describe()} {each.advice}" for each in differences]
+
+
+def _read_conditions(job: JobSpec, cache: SharedCache) -> Conditions:
+    world = job.world.with_compute_times(count_local_steps(job, cache), job.world.compute.nominal_ns)
+    compute_s = [world.compute.nominal_duration_ns(node) / NS_PER_S for node in range(world.nodes)]
+    sample_counts = count_samples(job, cache) if job.arm.train.full_epochs else []
+    return Conditions(job.arm.model_dump(mode="json"), compute_s, sample_counts)

@@ -1,0 +1,37 @@
+"""Say how the conditions differ between the arms that a run ranks together."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from decentral.results.arm_conditions import Conditions, Difference, find_differences
+from decentral.results.read import Run
+from decentral.results.sweeps import find_sweep_run
+
+
+def describe_unequal_conditions(run: Run) -> list[str]:
+    """Return a sentence for each difference in processor speed, links, data or budget between ranked arms.
+
+    The result also covers the run's tuning, because unequal conditions bias the choice of hyperparameters.
+    """
+    sentences = {each.subject: each.describe() for each in _find_run_differences(run)}
+    tuning = find_sweep_run(run)
+    if tuning is not None and tuning is not run:
+        for each in _find_run_differences(tuning):
+            sentences.setdefault(each.subject, each.describe("The candidates of the tuning"))
+    return list(sentences.values())
+
+
+def _find_run_differences(run: Run) -> list[Difference]:
+    """Compare the jobs of the lowest seed among those with which the most arms have started."""
+    ranked = run.settings.keys() - set(run.upper_bounds)
+    started = [job for job in run.jobs if job.found and job.arm in ranked]
+    counts = Counter(job.seed for job in started)
+    seed = max(sorted(counts), key=counts.__getitem__, default=None)
+    settings = run.settings
+    conditions = []
+    for job in started:
+        if job.seed == seed:
+            header = run.network.headers.get((job.arm, job.seed), {})
+            conditions.append(Conditions(settings[job.arm], header.get("compute_s", ()), job.rows))
+    return find_differences(conditions, run.resolved)

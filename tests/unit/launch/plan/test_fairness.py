@@ -1,0 +1,146 @@
+"""The plan and the run folder both say how the conditions of ranked arms differ."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from decentral.launch.cli import app
+from decentral.launch.experiment.document import built_in_experiments, read_experiment
+from decentral.launch.experiment.sweep import expand_draft
+from decentral.launch.plan.compose import SharedCache, compose_job
+from decentral.launch.plan.fairness import describe_unequal_jobs
+from decentral.launch.plan.shared_compute import share_compute_times
+from decentral.launch.plan.study import build_study
+from decentral.results.fairness import describe_unequal_conditions
+from decentral.results.read import read_run
+from tests.support.harness import write_and_load_experiment
+from tests.support.paths import ROOT
+
+EXPERIMENT = """
+name = "fair"
+nodes = 4
+algorithm = "dpsgd"
+topology = "ring"
+network = { name = "star", fast_mbps = 0.1 }
+data = { name = "quadratic", d = 100, rows = 160, correlation = "none", validation = 0.2 }
+train = { lr = 0.01, batch = 4, local_steps = 2 }
+run.time_limit_s = 4.0
+"""
+ARMS = '[[arm]]\nname = "A"\n[[arm]]\nname = "B"\n'
+STEP = "compute.time_per_step = 0.01\n"
+STEPS = 'sweep."train.local_steps" = [2, 8]\n'
+ROUNDS = STEP + "run.max_rounds = 8\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (ARMS + "train.local_steps = 8", 'speed: a local step takes 0.5 s in "A" and 0.125 s in "B".'),
+        (STEPS, '0.5 s in "dpsgd local_steps=2" and 0.125 s in "dpsgd local_steps=8"'),
+        (ARMS + "train.batch = 8", '0.5 s for 4 samples in "A" and 0.5 s for 8 samples in "B"'),
+        (ARMS + "compute.time_per_round = 'measured'", '0.5 s in "A" and its measured time in "B"'),
+        # Sending 100 values of 32 bits takes 0.032 s. A node has 2 or 3 neighbors, and takes 2 steps.
+        (
+            "compute.time_per_round = 'match_comm'\n" + ARMS + "topology = 'complete'",
+            '0.032 s in "A" and 0.048 s',
+        ),
+        (ARMS + "compute.slow_nodes = 1", 'processors: compute.slow_nodes is 0 in "A" and 1 in "B".'),
+        (ARMS + "network.stragglers = 1", 'links: network.stragglers is 0 in "A" and 1 in "B".'),
+        (ARMS + "timeline = [{from_s = 1.0, latency_ms = 9.0}]", '"A" and "B" have different timelines'),
+        (ARMS + "nodes = 5", 'data: nodes is 4 in "A" and 5 in "B".'),
+        ("sweep.nodes = [4, 5]\n" + ARMS + "data.rows = 80", '160 in "A nodes=4" and 80 in "B nodes=4".'),
+        (ARMS + "run.time_limit_s = 8.0", 'budget: run.time_limit_s is 4.0 in "A" and 8.0 in "B".'),
+        (ROUNDS + ARMS + "train.local_steps = 8", '8 (16 local steps) in "A" and 8 (64 local steps) in "B"'),
+    ],
+)
+def test_a_difference_gets_one_warning(tmp_path: Path, text: str, expected: str) -> None:
+    study = build_study(write_and_load_experiment(tmp_path, EXPERIMENT + text))
+    (warning,) = describe_unequal_jobs(study.jobs, study.experiment)
+    assert expected in warning
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        STEP + STEPS,
+        STEP + ARMS + "train.full_epochs = 1",
+        STEP + ARMS + "train.local_steps = [1, 2, 3, 9]",
+        "compute.time_per_round = 'measured'\n" + STEPS,
+        ROUNDS + ARMS + "train.local_steps = 8\nrun.max_rounds = 2",
+        ARMS + "run.max_rounds = 1000",
+        ARMS + "train = {batch = 8, local_steps = 1}",
+        ARMS + "compute.slow_factor = 9.0",
+        ARMS + "algorithm = 'centralized'\ntrain.local_steps = 8",
+        ARMS + "algorithm = 'fedavg'",
+        'sweep."compute.time_per_step" = [0.1, 0.2]\n' + ARMS,
+        'compute.time_per_round = "match_comm"\nsweep."network.fast_mbps" = [1, 2]\n' + ARMS,
+    ],
+)
+def test_equal_conditions_get_no_warning(tmp_path: Path, text: str) -> None:
+    study = build_study(write_and_load_experiment(tmp_path, EXPERIMENT + text))
+    assert describe_unequal_jobs(study.jobs, study.experiment) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "subject", "names"),
+    [
+        (ARMS + "train.full_epochs = 1", "The arms", ["A", "B"]),  # A node has 32 samples, or 8 batches.
+        (
+            STEPS + "tune.seeds = [9]",
+            "The candidates of the tuning",
+            ["dpsgd local_steps=2", "dpsgd local_steps=8"],
+        ),
+    ],
+)
+def test_the_commands_and_the_run_folder_agree(
+    tmp_path: Path, text: str, subject: str, names: list[str]
+) -> None:
+    path = tmp_path / "fair.toml"
+    path.write_text(EXPERIMENT + text)
+    expected = (
+        f'differ in processor speed: a local step takes 0.5 s in "{names[0]}" and 0.125 s in "{names[1]}".'
+    )
+    for command in (["validate"], ["run", "--no-report", "--out", str(tmp_path)]):
+        result = CliRunner().invoke(app, [*command, str(path), "--executor", "inline"])
+        assert result.exit_code == 0, result.output
+        assert result.output.count(f"WARNING: The arms {expected} Give all arms") == 1
+    run = read_run(next(tmp_path.glob("fair-*")))
+    assert describe_unequal_conditions(run) == [f"{subject} {expected}"]
+    assert not any(expected in note for note in run.manifest["notes"])
+
+
+UNEQUAL_ON_PURPOSE = {
+    "churn": ["how links and nodes change over time", "budget"],  # It has shorter controls without churn.
+    "divshare/authors_network": ["links"],  # Only DivShare sends to all recipients at once.
+    "divshare/authors_network_digits": ["links"],
+    "divshare/fig6b": ["links"],  # Each arm is one network.
+    "divshare/fig6b_digits": ["links"],
+}
+
+
+@pytest.mark.slow
+def test_shipped_experiments_are_unequal_only_on_purpose(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The fine-tuning experiments use the digits here, so that no pretrained model is needed."""
+    monkeypatch.chdir(tmp_path)
+    Path("phones.txt").write_text("of/churn 1 1402358400000 2 40000000 20000000\n")
+    examples = {path.parent.name: path for path in ROOT.glob("examples/*/experiment.toml")}
+    for path in examples.values():
+        monkeypatch.syspath_prepend(path.parent)
+    found: dict[str, list[str]] = {}
+    for name, path in (built_in_experiments() | examples).items():
+        overrides = ["data.name=digits"] if name.startswith("finetune/") else []
+        cache = SharedCache()
+        experiment = share_compute_times(expand_draft(read_experiment(path, overrides, [1])), cache)
+        jobs = [compose_job(arm, 1, cache) for arm in experiment.arms]
+        for warning in describe_unequal_jobs(jobs, experiment):
+            found.setdefault(name, []).append(warning.partition(":")[0].removeprefix("The arms differ in "))
+    for name in examples:  # Other tests import modules with these names from other folders.
+        sys.modules.pop(name, None)
+    assert found == UNEQUAL_ON_PURPOSE
