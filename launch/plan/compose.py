@@ -553,7 +553,10 @@ def count_samples(job: JobSpec, cache: SharedCache) -> list[int]:
     training = job.training
 
     def count() -> list[int]:
-        training.task.check()
+        try:
+            training.task.check()
+        except ConfigError as error:
+            raise type(error)([registry.prefix_problem("data", text) for text in error.problems]) from error
         loaded = cache(training.task.load, "loaded", training.task_key)
         return [len(shard) for shard in partition_samples(training, loaded)]
 
