@@ -6,6 +6,9 @@ rate, changes the method that solves the problem.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 _HYPERPARAMETER_TABLES = {"algorithm", "fragments", "mix", "topology", "train"}
 """The tables of an experiment file whose keys are hyperparameters."""
 _HYPERPARAMETER_KEYS = {"data.buffers", "data.exchange", "data.factors", "data.model", "run.merge_at_end"}
@@ -27,3 +30,21 @@ def is_scenario(entry: str) -> bool:
         or (key.partition(".")[0] not in _HYPERPARAMETER_TABLES and key not in _HYPERPARAMETER_KEYS)
         for key in keys
     )
+
+
+def describe_unequal_grids(resolved: Mapping[str, Any]) -> list[str]:
+    """Return a warning if the arms of a sweep try different numbers of hyperparameter combinations.
+
+    ``resolved`` holds the ``sweep`` and the ``variants`` of the experiment, as in resolved.json.
+    """
+    keys = [key.strip() for entry in resolved["sweep"] if not is_scenario(entry) for key in entry.split(",")]
+    grids: dict[str, set[str]] = {}
+    for variant in resolved["variants"].values():
+        grids.setdefault(variant["arm"], set()).add(repr([variant["values"].get(key) for key in keys]))
+    if len({len(grid) for grid in grids.values()}) < 2:
+        return []
+    counts = ", ".join(f"{len(grid)} for {arm}" for arm, grid in grids.items())
+    return [
+        f"The arms try different numbers of hyperparameter combinations ({counts}), which can favor the arms "
+        "that try more"
+    ]

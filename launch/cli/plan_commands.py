@@ -51,6 +51,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         representative_jobs,
     )
     from decentral.launch.plan.privacy_checks import describe_privacy
+    from decentral.results.scenarios import describe_unequal_grids
 
     executor, eligible_hosts = choose_executor(params["executor"], hosts), list[str]()
     check_with_data(study, executor)
@@ -66,6 +67,8 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         )
     for line in describe_networks(representative_jobs(study)) + describe_privacy(representative_jobs(study)):
         typer.echo(line)
+    for line in describe_unequal_grids(study.experiment.model_dump(include={"sweep", "variants"})):
+        typer.echo(f"{line}.")
     engines = choose_engines(study.jobs)
     for line in describe_engines(study.jobs, engines):
         typer.echo(line)

@@ -40,7 +40,9 @@ from decentral.launch.experiment.schema import (
     Draft,
     Header,
     split_sweep_keys,
+    to_hashable,
 )
+from decentral.results.scenarios import is_scenario
 
 T = TypeVar("T", bound=BaseModel)
 Table = dict[str, Any]
@@ -508,14 +510,17 @@ def _build_draft(document: Table, changes: list[Override], problems: list[str], 
             table = merge_tables(table, _inherited_entries(change))
         merged_tables.append(table)
     _apply_arm_overrides(merged_tables, changes, problems)
-    swept = top.get("sweep", {}) if header is None else header.sweep  # An invalid sweep was refused above.
-    sources = [(f'arm "{arm_table.get("name")}"', arm_table) for arm_table in arm_tables]
-    sources += [
-        ("--set" if each.arm is None else f'--set of arm "{each.arm}"', each.table) for each in changes
-    ]
-    problems += _find_sweep_conflicts(swept, sources)
+    shared = top.get("sweep", {}) if header is None else header.sweep  # An invalid sweep was refused above.
+    sweeps: list[Table] = []
+    own_entries: list[tuple[str, ...]] = []
+    for arm_table, table in zip(arm_tables, merged_tables, strict=True):
+        table.pop("sweep", None)
+        sweep, entries = _resolve_arm_sweep(arm_table, shared, changes, problems)
+        sweeps.append(sweep)
+        own_entries.append(entries)
+    swept = _unite_sweeps(sweeps, problems)
     tables = tuple(merged_tables) if swept else ()
-    merged_tables = [merge_tables(table, _first_sweep_values(swept)) for table in merged_tables]
+    merged_tables = list(map(merge_tables, merged_tables, map(_first_sweep_values, sweeps)))
     arms: list[Arm] = []
     problems_by_arm: dict[str, list[str]] = {}
     for label, table in zip(arm_labels(merged_tables), merged_tables, strict=True):
@@ -528,8 +533,20 @@ def _build_draft(document: Table, changes: list[Override], problems: list[str], 
         raise error
     arms_with_topology = {change.arm for change in changes if "topology" in change.table}
     arms_with_topology |= {arm_table.get("name") for arm_table in arm_tables if "topology" in arm_table}
+    for arm, entries in zip(arms, own_entries, strict=True):
+        if any(key.startswith("topology") for line in entries for key in split_sweep_keys(line)):
+            arms_with_topology.add(arm.name)
     sharing = tuple(arm.name for arm in arms if arm.name not in arms_with_topology)
-    return Draft(**header.model_dump(), arms=tuple(arms), source=source, sharing=sharing, tables=tables)
+    return Draft(
+        **header.model_dump(exclude={"sweep"}),
+        sweep=swept,
+        arms=tuple(arms),
+        source=source,
+        sharing=sharing,
+        tables=tables,
+        sweeps=tuple(sweeps),
+        own_entries=tuple(own_entries),
+    )
 
 
 def arm_labels(arms: Sequence[Table]) -> list[str]:
@@ -579,6 +596,79 @@ def _flatten_sweep(table: Table) -> Table:
     return {**table, "sweep": dict(flatten(sweep))} if isinstance(sweep, Mapping) else table
 
 
+def _resolve_arm_sweep(
+    arm_table: Table, shared: Table, changes: Sequence[Override], problems: list[str]
+) -> tuple[Table, tuple[str, ...]]:
+    """Return the sweep of one arm, and the entries that the arm does not inherit from the ``shared`` sweep.
+
+    An override in ``changes`` that sets or sweeps a key replaces the arm's own values for that key.
+    Conflicting settings are added to ``problems``.
+
+    Raises:
+        ConfigError: the arm's own sweep is invalid. The arm may then lack keys, so it cannot be checked.
+    """
+    label = f'arm "{arm_table.get("name")}"'
+    own = _read_own_sweep(label, arm_table, problems)
+    inherited = dict(shared)
+    sources = [(label, arm_table)]
+    for change in changes:
+        if change.arm is None:
+            sources.append(("--set", change.table))
+            replaced = _flatten_sweep(change.table).get("sweep", {})
+            for line in list(own):
+                if line in replaced or _look_up(change.table, line) is not None:
+                    del own[line]
+    for change in changes:
+        if change.arm is not None and change.arm == arm_table.get("name"):
+            sources.append((f"--set of {label}", change.table))
+            own |= _read_own_sweep(label, change.table, problems)
+            for line in list(own):
+                if _look_up(change.table, line) is not None:
+                    del own[line]
+                    inherited.pop(line, None)
+    sweep = inherited | own
+    problems += _find_sweep_conflicts(sweep, sources)
+    return sweep, tuple(own)
+
+
+def _read_own_sweep(label: str, table: Table, problems: Sequence[str]) -> Table:
+    """Return the validated sweep in the ``table`` of the arm ``label``, with dotted keys.
+
+    Raises:
+        ConfigError: the sweep is invalid. The error also lists the earlier ``problems``.
+    """
+    if "sweep" not in table:
+        return {}
+    header, errors = validate_table(Header, {"name": "arm", "sweep": _flatten_sweep(table)["sweep"]})
+    sweep = {} if header is None else header.sweep
+    for line in filter(is_scenario, sweep):
+        expectation = "an arm can sweep only hyperparameters, such as train.lr"
+        advice = "correct the key, or move it to the top-level [sweep] so that all arms run in each scenario"
+        errors.append(format_problem(format_key_path("sweep", line), sweep[line], expectation, advice))
+    if errors:
+        raise ConfigError([*problems, *(f"{label}: {text}" for text in errors)])
+    return sweep
+
+
+def _unite_sweeps(sweeps: Sequence[Table], problems: list[str]) -> Table:
+    """Return a sweep with the values of all ``sweeps``. Numbers from different lists are sorted."""
+    union: Table = {}
+    for sweep in sweeps:
+        for line, values in sweep.items():
+            if union.setdefault(line, values) != values:
+                distinct = list({to_hashable(value): value for value in (*union[line], *values)}.values())
+                is_numeric = all(isinstance(value, int | float) for value in distinct)
+                union[line] = sorted(distinct) if is_numeric else distinct
+    first_lines: dict[str, str] = {}
+    for line, values in union.items():
+        for key in split_sweep_keys(line):
+            if first_lines.setdefault(key, line) != line:
+                expectation = f'{key} is also swept as "{first_lines[key]}"'
+                advice = "write these keys in the same way in every sweep"
+                problems.append(format_problem(format_key_path("sweep", line), values, expectation, advice))
+    return union
+
+
 def _first_sweep_values(sweep: Mapping[str, Any]) -> Table:
     """Return a table that sets each key in ``[sweep]`` to its first listed value.
 
@@ -605,7 +695,7 @@ def _find_sweep_conflicts(sweep: Mapping[str, Any], sources: Sequence[tuple[str,
     """Yield an error message for each setting that contradicts the ``[sweep]`` table.
 
     For example, the sweep lists ``"train.lr" = [0.01, 0.1]``, but an arm sets ``train.lr = 0.5``. It would be
-    unclear which value applies. ``sources`` holds the settings to check, as one (label, table) pair for each
+    unclear which value applies. ``sources`` holds the settings to check, as one (label, table) pair for the
     arm and each ``--set`` option.
     """
     for line, values in sweep.items():
@@ -633,7 +723,7 @@ def _arm_tables(value: Any, problems: list[str]) -> list[Table]:
             format_problem("arm", value, "must be a list of tables", "write [[arm]] above every arm")
         )
         return []
-    shared = Header.model_fields.keys() - {"name"}
+    shared = Header.model_fields.keys() - {"name", "sweep"}
     for table in value:
         for key in sorted(shared & table.keys()):
             advice = "move it to the top of the file"

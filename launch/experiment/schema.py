@@ -908,7 +908,7 @@ class Variant(Settings):
 
 
 class Header(Settings):
-    """Keys that apply to the whole experiment. An arm cannot override them.
+    """Keys that apply to the whole experiment. An arm cannot override them, except for ``sweep``.
 
     Args:
         name: name of the experiment. Run folders are named after it.
@@ -920,7 +920,8 @@ class Header(Settings):
         target: the value of the primary metric (such as accuracy) that the arms try to reach. The report
             shows when each arm reaches the target. Choose the target before you look at any results.
         sweep: a table that lists several values to try for one or more keys, such as
-            `"train.lr" = [0.01, 0.1]`. Every arm runs with every combination of these values.
+            `"train.lr" = [0.01, 0.1]`. Every arm runs with every combination of these values. An `[[arm]]`
+            can have its own `sweep` of hyperparameters, which adds keys or replaces their values.
         tune: turns on hyperparameter tuning. decentral first finds each arm's best values from `[sweep]` on
             the validation split. Each arm then runs again with its best values.
         small: settings for a smaller, faster version of the experiment. They are used only if you run with
@@ -941,7 +942,8 @@ class Experiment(Header):
     """A validated experiment whose sweep has been expanded into one arm per combination of values.
 
     Every arm runs once per seed. ``source`` is the text of the experiment file. ``variants`` records, for
-    each generated arm, the original arm in the file and the values that the sweep gave it.
+    each generated arm, the original arm in the file and the values that the sweep gave it. ``sweep`` has the
+    values of all arms together.
     """
 
     arms: tuple[Arm, ...]
@@ -966,3 +968,7 @@ class Draft(Header):
     """Names of the arms that set no topology themselves, and so inherit the top-level one, if any."""
     tables: tuple[dict[str, Any], ...]
     """The raw table of each arm, to which swept values are applied. Empty if there is no sweep."""
+    sweeps: tuple[dict[str, Any], ...] = ()
+    """The sweep of each arm, with the entries that it inherits. ``sweep`` is the union of these sweeps."""
+    own_entries: tuple[tuple[str, ...], ...] = ()
+    """For each arm, the entries of its sweep that it does not inherit."""

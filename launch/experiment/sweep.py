@@ -109,9 +109,10 @@ def _expand_sweep(draft: Draft) -> tuple[tuple[Arm, ...], dict[str, Variant], se
             its original arm and its swept values. The third has the names of the generated arms that inherit
             the topology from the top level of the file.
     """
-    if problems := [*_find_unused_keys(draft), *_find_tuning_problems(draft)]:
+    unused_keys = [*_find_unused_keys(draft)] or [*_find_unused_own_keys(draft)]
+    if problems := [*unused_keys, *_find_tuning_problems(draft)]:
         raise ConfigError(problems)
-    grids = [_grid(base, draft.sweep) for base in draft.arms]
+    grids = [_grid(base, sweep) for base, sweep in zip(draft.arms, draft.sweeps, strict=True)]
     seeds = max(len(draft.seeds), 0 if draft.tune is None else len(draft.tune.seeds))
     check_job_count("sweep", draft.sweep, sum(prod(map(len, grid)) for grid in grids), seeds)
     arms: list[Arm] = []
@@ -239,6 +240,17 @@ def _find_unused_keys(draft: Draft) -> Iterator[str]:
                     else "use an algorithm that sends fragments, such as mosaic"
                 )
                 yield format_problem(format_key_path("sweep", key), values, "no arm uses this key", advice)
+
+
+def _find_unused_own_keys(draft: Draft) -> Iterator[str]:
+    """Yield an error message for each key in an arm's own sweep that does not apply to this arm."""
+    for arm, sweep, entries in zip(draft.arms, draft.sweeps, draft.own_entries, strict=True):
+        for line in entries:
+            for key in split_sweep_keys(line):
+                if not _applies_to(arm, key):
+                    path = format_key_path("sweep", key)
+                    problem = format_problem(path, sweep[line], "this arm does not use this key", "remove it")
+                    yield f'arm "{arm.name}": {problem}'
 
 
 def _find_tuning_problems(draft: Draft) -> Iterator[str]:
