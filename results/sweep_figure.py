@@ -23,7 +23,7 @@ from decentral.results.style import (
     metric_scale,
     new_figure,
 )
-from decentral.results.sweeps import Trial, find_sweep_run, is_number, list_trials
+from decentral.results.sweeps import Trial, find_sweep_run, format_swept_value, is_number, list_trials
 from decentral.results.tables import format_setting, time_label
 
 _LOG_AXIS_RATIO = 8.0
@@ -165,8 +165,7 @@ def _plot_measure(run: Run, measure: _Measure) -> Figure | None:
     entries = list(run.resolved["sweep"])
     if len(entries) == 2:
         arms = list(dict.fromkeys(trial.arm for trial in list_trials(run)))
-        arms = [arm for arm in arms if all(_tried_values(run, arm, entry) for entry in entries)]
-        if arms:
+        if any(all(_tried_values(run, arm, entry) for entry in entries) for arm in arms):
             return _plot_heat_maps(run, measure, arms, entries)
     return _plot_curves(run, [(measure, entry) for entry in entries])
 
@@ -237,7 +236,7 @@ def _format_ticks(values: Sequence[Any]) -> list[str]:
     If several settings are swept together, the label shows each setting's value on its own line.
     """
     rows = [value if isinstance(value, list) else [value] for value in values]
-    return make_unique_labels(["\n".join(map(format_setting, row)) for row in rows])
+    return make_unique_labels(["\n".join(map(format_swept_value, row)) for row in rows])
 
 
 def _set_up_x_axis(axes: Axes, entry: str, values: Sequence[Any]) -> list[float]:
@@ -270,7 +269,8 @@ def _plot_heat_maps(run: Run, measure: _Measure, arms: Sequence[str], entries: S
     colormap = "viridis" if measure.sign > 0 else "viridis_r"
     for axes, arm, title in zip(panels, arms, make_unique_labels(arms), strict=True):
         arm_trials = [trial for trial in list_trials(run) if trial.arm == arm]
-        y, x = _tried_values(run, arm, y_entry), _tried_values(run, arm, x_entry)
+        y = _tried_values(run, arm, y_entry) or [None]
+        x = _tried_values(run, arm, x_entry) or [None]
         cells = np.full((len(y), len(x)), np.nan)
         for trial in arm_trials:
             cell = y.index(trial.values[y_entry]), x.index(trial.values[x_entry])

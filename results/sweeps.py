@@ -29,7 +29,7 @@ from decentral.results.metrics import (
 )
 from decentral.results.quantities import DASH, SECONDS, build_quantities, format_metric_value
 from decentral.results.read import JOB, Run, read_run
-from decentral.results.scenarios import is_scenario
+from decentral.results.scenarios import describe_unequal_grids, is_scenario
 from decentral.results.tables import Cell, Table, format_setting
 
 TUNING_FOLDER = "tuning"
@@ -299,11 +299,11 @@ def build_panels(run: Run) -> list[Panel]:
             key: value for key, value in values.items() if for_panel != (has_one_arm and key in first_keys)
         }
 
-    max_keys = max(len(select_values(name, for_panel=True)) for name in arms)
     combinations = [select_values(name, for_panel=True) for name in arms]
     result = []
     for number, values in enumerate(combinations):
-        if len(values) == max_keys and values not in combinations[:number]:
+        is_partial = any(values.items() < other.items() for other in combinations)
+        if not is_partial and values not in combinations[:number]:
             matching = [
                 name for name in arms if select_values(name, for_panel=True).items() <= values.items()
             ]
@@ -360,6 +360,7 @@ def select_hyperparameters(run: Run) -> Selection:
         f"({quantity.title} {quantity.format_value(trial.mean)})"
         for arm, trial in best_by_arm.items()
     ]
+    lines += describe_unequal_grids(run.resolved)
     return Selection(
         {arm: trial.name for arm, trial in best_by_arm.items()}, lines + describe_boundary_optima(run)
     )
@@ -472,7 +473,7 @@ def build_slowdown_table(run: Run) -> Table | None:
     """Return a table of how many times longer each arm took to reach the target than the first arm.
 
     Each ratio compares jobs with the same seed and the same swept values, as in Figure 6a of the DivShare
-    paper. The result is None if there is no target metric or only one arm.
+    paper. The result is None if there is no target metric or no such pair of jobs.
     """
     baseline_arm = list_trials(run)[0].arm if list_trials(run) else None
     others = [trial for trial in list_trials(run) if trial.arm != baseline_arm]
@@ -495,7 +496,7 @@ def build_slowdown_table(run: Run) -> Table | None:
                 for entry, value_of_trial in trial.values.items()
             }
             cells[replace(trial, values=values)] = Cell(format_slowdown(trial, baseline))
-    return _arrange_cells(run, cells)
+    return _arrange_cells(run, cells) if cells else None
 
 
 def format_slowdown(trial: Trial, baseline: Trial) -> str:
@@ -569,11 +570,10 @@ def build_sweep_section(run: Run) -> Section | None:
             f"{format_metric_value(sweep_run, sweep_run.target)}, averaged over seeds {seeds}. Jobs were "
             "stopped at the target, so their final results cannot be compared"
         )
+    warnings = describe_boundary_optima(sweep_run) + describe_unequal_grids(sweep_run.resolved)
     if sweep_run is run:
         text = f"For each combination of values, the table shows the {criterion}. {_explain_highlights(run)}"
-        return Section(
-            False, text, describe_boundary_optima(run), build_sweep_table(run), _build_slowdown_section(run)
-        )
+        return Section(False, text, warnings, build_sweep_table(run), _build_slowdown_section(run))
     run_seeds = ", ".join(str(seed) for seed in run.resolved["seeds"])
     chosen = "; ".join(
         f"{arm} with {format_assignments(trial.values)}"
@@ -584,4 +584,4 @@ def build_sweep_section(run: Run) -> Section | None:
         f"chosen values are: {chosen}. The rest of this report uses these values, "
         f"separate seeds ({run_seeds}) and the test split."
     )
-    return Section(True, text, describe_boundary_optima(sweep_run), build_sweep_table(sweep_run))
+    return Section(True, text, warnings, build_sweep_table(sweep_run))
