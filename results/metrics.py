@@ -257,11 +257,12 @@ def select_last_per_round(rows: pd.DataFrame, keys: list[str]) -> pd.DataFrame:
 def average_training_loss(run: Run) -> pd.DataFrame:
     """Return the mean training loss over nodes for each arm, seed and round.
 
-    The mean is NaN unless all nodes logged a loss in that round.
+    Nodes that sat out the round are left out. The mean is NaN unless all other nodes logged a loss.
     """
-    groups = run.rounds.groupby([*JOB, "round"], observed=True, sort=True)["train_loss"]
-    table = groups.mean().to_frame()
-    table["nodes"] = groups.count()
+    idle = run.rounds["train_s"] == 0
+    losses = run.rounds["train_loss"].mask(idle)  # An idle node logs its previous loss again.
+    rows = run.rounds[[*JOB, "round"]].assign(train_loss=losses, nodes=idle | losses.notna())
+    table = rows.groupby([*JOB, "round"], observed=True).agg({"train_loss": "mean", "nodes": "sum"})
     table = table.reset_index()
     table.loc[table["nodes"] < _expected_node_counts(run, table), "train_loss"] = np.nan
     return table
@@ -277,7 +278,7 @@ def select_last_counters(run: Run) -> pd.DataFrame:
     names = [*NODE, "round", "time_s", "wall_s", *COUNTERS]
     ends = run.ends[names].dropna(subset=["total_bytes"])
     combined = pd.concat([frame for frame in (run.rounds[names], ends) if len(frame)] or [run.rounds[names]])
-    combined = combined.sort_values([*NODE, "round"], kind="stable")
+    combined = combined.sort_values(NODE, kind="stable")
     return combined.drop_duplicates(NODE, keep="last").reset_index(drop=True)
 
 
