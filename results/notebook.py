@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from html import escape
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
@@ -16,20 +15,18 @@ from matplotlib.lines import Line2D
 
 from decentral.errors import ConfigError, format_problem, suggest_choice
 from decentral.files.names import list_files
-from decentral.results import metrics, recorded
+from decentral.results import metrics
 from decentral.results.compare import CURVE_STATISTICS, TARGETS, compare_arms, swept_values
-from decentral.results.labels import choose_fonts, make_label
+from decentral.results.curves import find_metric_columns, select_curves
+from decentral.results.labels import choose_fonts
 from decentral.results.local_evaluation import describe_local_evaluation
 from decentral.results.paper_table import TableFormat, format_paper_table
-from decentral.results.read import DAMAGED, RECORDED_PREFIX, Metric, Run, mark_undefined, read_run
+from decentral.results.read import DAMAGED, read_run
 from decentral.results.style import (
+    PaperFigure,
     draw_curve,
     fit_y,
     iterate_arms,
-    metric_label,
-    metric_range,
-    metric_scale,
-    select_complete_rows,
     shade_offline_periods,
     widen_flat_y,
 )
@@ -37,8 +34,6 @@ from decentral.results.tables import build_terminal_table, list_result_columns, 
 from decentral.training.interfaces import FinalModel
 
 Over: TypeAlias = Literal["time", "rounds", "bytes"]
-_TITLES = {"test_acc": "accuracy"}
-"""The metrics whose column name in ``Results.scores`` differs from their name in the logs."""
 _MB = 1e6
 
 
@@ -101,7 +96,7 @@ class Results:
         rows = metrics.select_aligned_rows(self.logs)
         rows = rows.sort_values(["arm", "seed", "node", "time_s"], kind="stable")
         keys = rows[["arm", "seed", "node"]].assign(round=rows["finished"], time_s=rows["time_s"])
-        scores = {name: rows[column] for name, column in self._metric_columns().items()}
+        scores = {name: rows[column] for name, column in find_metric_columns(self.logs).items()}
         table = keys.assign(**scores, sent_bytes=rows["total_bytes"], **swept_values(self.logs, rows["arm"]))
         return table.reset_index(drop=True)
 
@@ -145,14 +140,14 @@ class Results:
         return format_paper_table(self.logs, format)
 
     def plot(self, score: str | None = None, over: Over = "time", axes: Axes | None = None) -> Axes:
-        """Plot a metric or a field of ``node.record``, with one curve for each arm.
+        """Plot a metric or any other logged quantity, with one curve for each arm.
 
         A curve is the mean over nodes and seeds. Its band is the 95 % confidence interval over seeds.
 
         Args:
-            score: the metric to plot, which is a column of ``scores``. The default is the primary metric.
-                It may also be a recorded field. If a metric has the same name as the field, write
-                ``"recorded.NAME"``. A field that the server recorded is called ``"server.NAME"``.
+            score: the quantity to plot. The default is the primary metric. It may be a metric in ``scores``,
+                a logged quantity such as ``"consensus"``, ``"avg_model"`` or ``"train_loss"``, or a field of
+                ``node.record``. The error for an unknown name lists all choices.
             over: the x axis: ``"time"``, ``"rounds"`` (local rounds) or ``"bytes"`` (payload sent per node).
             axes: the matplotlib axes to draw on. The default is a new pyplot figure, which a notebook shows.
 
@@ -162,20 +157,13 @@ class Results:
         Raises:
             ConfigError: the run did not measure ``score``, or ``over`` is not one of the three choices.
         """
-        field = self._find_recorded_field(score)
-        run = self._with_primary_metric(score) if field is None else self.logs
+        run = self.logs
         if over not in ("time", "rounds", "bytes"):
             raise ConfigError(
                 format_problem("over", over, "is unknown", suggest_choice(over, ("time", "rounds", "bytes")))
             )
-        if field is None:
-            table = select_complete_rows(
-                metrics.aggregate_by_round(run) if over == "rounds" else metrics.aggregate_by_time(run)
-            )
-            y, y_label, scale, y_range = "node_avg", metric_label(run), metric_scale(run), metric_range(run)
-        else:
-            table = self._average_recorded_field(field, over)
-            y, y_label, scale, y_range = "value", make_label(field), 1.0, (-np.inf, np.inf)
+        curves = select_curves(run, score, by_round=over == "rounds")
+        table = curves.table
         point_column = "round" if over == "rounds" else "time_s"
         if over == "bytes":
             table["sent_mb"] = table["total_bytes"] / _MB
@@ -187,16 +175,23 @@ class Results:
         if axes is None:
             from matplotlib import pyplot
 
-            _, axes = pyplot.subplots()
-        fresh_column = "fresh" if field is None and over != "rounds" else None
+            _, axes = pyplot.subplots(FigureClass=PaperFigure)
         handles = []
         for _, style, rows in iterate_arms(run, table):
-            legend_style = draw_curve(axes, rows, x, y, style, at=point_column, new=fresh_column, scale=scale)
+            legend_style = draw_curve(
+                axes,
+                rows,
+                x,
+                curves.column,
+                style,
+                at=point_column,
+                new=curves.fresh_column,
+                scale=curves.scale,
+            )
             handles.append(Line2D([], [], color=style.color, marker=style.marker, label=legend_style.label))
-        fit_y(axes, *y_range)
-        if field is not None:
-            widen_flat_y(axes)
-        axes.set(xlabel=label, ylabel=y_label)
+        fit_y(axes, *curves.limits)
+        widen_flat_y(axes)
+        axes.set(xlabel=label, ylabel=curves.label)
         if over == "time":
             shade_offline_periods(axes, run)
         axes.legend(handles=handles)
@@ -232,53 +227,3 @@ class Results:
         for model in models_by_node.values():
             model.settings = self.settings.get(arm, {}).get("data", {}).get("settings")
         return models_by_node
-
-    def _metric_columns(self) -> dict[str, str]:
-        """Return each metric's column in the logs by the metric's name, with the primary metric first."""
-        names = map(str, self.logs.evaluations)
-        columns = [name for name in names if name.startswith("test_") and name != "test_loss"]
-        primary = f"test_{self.logs.metric.name}"
-        columns.sort(key=lambda name: name != primary)
-        return {_TITLES.get(name, name[5:]): name for name in (*columns, "test_loss")}
-
-    def _find_recorded_field(self, score: str | None) -> str | None:
-        """Return the recorded field that ``score`` names, or None if it names a metric or nothing."""
-        if score is None or _TITLES.get(f"test_{score}", score) in self._metric_columns():
-            return None
-        names = (score, str(score).removeprefix(RECORDED_PREFIX))
-        return next((name for name in names if name in self.logs.recorded), None)
-
-    def _average_recorded_field(self, name: str, over: Over) -> pd.DataFrame:
-        """Return each job's mean over nodes of the recorded field ``name``, in the column ``value``.
-
-        Raises:
-            ConfigError: the field is not numeric, or has no mean.
-        """
-        advice = f"read its values in run.logs.{'server_' * (name in self.logs.server_rounds)}rounds"
-        if name not in recorded.list_numeric_fields(self.logs):
-            raise ConfigError(format_problem("score", name, "has values that are not numbers", advice))
-        table = (recorded.average_by_round if over == "rounds" else recorded.average_by_time)(self.logs, name)
-        if table["value"].isna().all():
-            problem = "never has a finite mean over the nodes that are neither Byzantine nor lost"
-            raise ConfigError(format_problem("score", name, problem, advice))
-        return table
-
-    def _with_primary_metric(self, score: str | None) -> Run:
-        """Return the run with ``score`` as its primary metric, or the unchanged run if ``score`` is None."""
-        run, columns = self.logs, self._metric_columns()
-        name = _TITLES.get(f"test_{score}", score)
-        if name is None or columns.get(name) == f"test_{run.metric.name}":
-            return run
-        if name not in columns:
-            fields = [
-                RECORDED_PREFIX + field if self._find_recorded_field(field) is None else field
-                for field in recorded.list_numeric_fields(run)
-            ]
-            choices = [*columns, *fields]
-            advice = f"use one of {', '.join(sorted(choices))}"
-            if (guess := suggest_choice(name, choices)) != advice:
-                advice = f"{guess} Otherwise, {advice}"
-            raise ConfigError(format_problem("score", score, "was not measured", advice))
-        column = columns[name]
-        evaluations = run.evaluations.assign(score=run.evaluations[column], trained_score=np.nan)
-        return replace(run, metric=Metric(column[5:], None), evaluations=mark_undefined(evaluations))

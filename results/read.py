@@ -61,7 +61,7 @@ _TIMES = ("round", "time_s", "wall_s")
 _BYTES = ["total_bytes", "made_bytes"]
 _EVALUATION_FIELDS = ("split", "samples", "final", "test_loss", "score")
 FIELDS: Mapping[str, tuple[str, ...]] = {
-    "round": ("node", *_TIMES, "train_s", "wait_s", "train_loss", *COUNTERS, "staleness"),
+    "round": ("node", *_TIMES, "train_s", "wait_s", "train_loss", *COUNTERS, "staleness", "discarded"),
     "evaluation": (
         *("node", *_TIMES, *_EVALUATION_FIELDS, "total_bytes", "made_bytes"),
         *("trained_loss", "trained_score", "instant"),

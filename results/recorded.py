@@ -52,7 +52,12 @@ def average_by_round(run: Run, name: str) -> pd.DataFrame:
 
 
 def average_by_time(run: Run, name: str) -> pd.DataFrame:
-    """Return the mean over nodes of each node's latest value of the recorded field ``name``, over time.
+    """Return the mean over nodes of each node's latest value of the recorded field ``name``, over time."""
+    return average_latest_values(run, _select_values(run, name))
+
+
+def average_latest_values(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
+    """Return the mean over nodes of each node's latest ``value`` in ``rows``, over time.
 
     A job's rows start when all its recording nodes have a value, and end with its last value. All seeds of an
     arm are sampled at the same times.
@@ -61,7 +66,6 @@ def average_by_time(run: Run, name: str) -> pd.DataFrame:
         A table with arm, seed, ``time_s``, ``value`` and ``total_bytes``, which is the mean payload that a
             node had sent by the end of its latest round.
     """
-    rows = _select_values(run, name)
     points = {}
     for arm, arm_rows in rows.groupby("arm", observed=True):
         times = np.unique(arm_rows["time_s"])

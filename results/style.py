@@ -123,6 +123,19 @@ def _shade_families(run: Run, families: dict[str, list[str]]) -> dict[str, ArmSt
     return styles
 
 
+class PaperFigure(Figure):
+    """A figure that is saved with TrueType fonts, because publishers refuse matplotlib's Type 3 fonts."""
+
+    def savefig(self, fname: Any, **options: Any) -> None:
+        """Save the figure as ``Figure.savefig`` does. The global settings of matplotlib stay unchanged."""
+        from matplotlib.backends.backend_pdf import PdfPages  # Only saving needs this slow import.
+
+        # PdfPages embeds its fonts later, with the global settings. Its pages must use the same font type.
+        settings: Any = {} if isinstance(fname, PdfPages) else {"pdf.fonttype": 42, "ps.fonttype": 42}
+        with mpl.rc_context(settings):
+            super().savefig(fname, **options)
+
+
 def new_figure(
     panels: int = 1, height: float = 3.15, *, columns: int | None = None, stacked: bool = False
 ) -> tuple[Figure, list[Axes]]:

@@ -65,5 +65,7 @@ def test_the_field_is_in_the_report_and_the_exported_files(results: Results, tmp
 def test_an_unknown_name_lists_what_can_be_plotted(results: Results, name: str, guess: str) -> None:
     with pytest.raises(ConfigError) as error:
         results.plot(name)
-    names = "accuracy, loss, norm, recorded.loss, recorded.server.norm, server.norm"
-    assert str(error.value) == f'score = "{name}": was not measured; {guess}use one of {names}'
+    start, names = str(error.value).split("use one of ")
+    assert start == f'score = "{name}": was not measured; {guess}'
+    expected = {"accuracy", "loss", "norm", "recorded.loss", "recorded.server.norm", "server.norm"}
+    assert expected | {"consensus", "train_loss"} <= set(names.split(", "))
