@@ -36,6 +36,7 @@ from decentral.files.integrity import find_damage
 from decentral.files.names import list_files
 from decentral.files.recorded_fields import ROUND_FIELDS
 from decentral.network.links import MAX_RECORDED_TRANSFERS
+from decentral.results.idle_rounds import delay_idle_rounds, recount_rounds
 from decentral.results.link_table import LinkTable
 
 Event: TypeAlias = dict[str, Any]
@@ -401,14 +402,17 @@ def align_evaluations(
     nodes. Rows are then added at the last evaluation time of the pause, so that the curve stays flat until
     then.
 
+    If nodes sit out rounds, their round counters are corrected as ``idle_rounds`` describes. This also
+    applies to their final evaluations and end events.
+
     Args:
         frames: the logged events as one table per kind, with the columns of ``FIELDS``.
         stopped_s: for each job that was stopped at the target, the time at which it met the target. Its later
             evaluations and its final evaluations are removed, because they depend on when each node stopped.
 
     Returns:
-        A copy of ``frames`` with new ``evaluation`` and ``average`` tables. Final evaluations are unchanged.
-            The other rows have these columns, among others:
+        A copy of ``frames`` with new ``evaluation`` and ``average`` tables. The evaluations during
+            training have these columns, among others:
 
         * ``finished``: the number of rounds that the node had finished.
         * ``round``: the rounded mean of that number over the arm's nodes and seeds.
@@ -418,7 +422,9 @@ def align_evaluations(
           NaN.
         * The byte counters at the end of the node's last finished round.
     """
-    completed_rounds = frames["round"].merge(frames["end"].query("reason == 'done'")[NODE], on=NODE)
+    round_ends = delay_idle_rounds(frames["round"], frames["evaluation"])
+    reached_rounds = round_ends[np.isfinite(round_ends["time_s"])]
+    completed_rounds = reached_rounds.merge(frames["end"].query("reason == 'done'")[NODE], on=NODE)
     averages = frames["average"].copy()
     evaluations = frames["evaluation"].assign(finished=frames["evaluation"]["round"])
     # In real time, the initial models are evaluated just after the start.
@@ -455,7 +461,7 @@ def align_evaluations(
     }
     # No node of this arm has finished yet, so use the seed that got furthest.
     for arm in times_by_arm.keys() - finished.keys():
-        rounds = frames["round"][frames["round"]["arm"] == arm].sort_values("time_s")
+        rounds = reached_rounds[reached_rounds["arm"] == arm].sort_values("time_s")
         finished[arm] = _RoundEndTimes.from_rounds(rounds[rounds["seed"].isin(rounds["seed"].tail(1))], {})
 
     def fill_to(rows: pd.DataFrame, points: Mapping[tuple[str, int], Points]) -> pd.DataFrame:
@@ -489,7 +495,7 @@ def align_evaluations(
     evaluations = evaluations.sort_values([*NODE, "round"], kind="stable", ignore_index=True)
     if stopped_s:
         evaluations, averages = (_cut_stopped_jobs(rows, stopped_s) for rows in (evaluations, averages))
-    return {**frames, "evaluation": evaluations, "average": averages}
+    return recount_rounds({**frames, "evaluation": evaluations, "average": averages}, round_ends)
 
 
 def _cut_stopped_jobs(rows: pd.DataFrame, stopped_s: Mapping[tuple[str, int], float]) -> pd.DataFrame:
