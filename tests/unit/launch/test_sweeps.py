@@ -189,7 +189,7 @@ def test_documented_sweep_examples_are_valid(tmp_path: Path) -> None:
     assert len(expand_draft(read_experiment(tmp_path / "rates.toml")).arms) == 6
     table = merge_tables(tomllib.loads(base), tomllib.loads(added))
     overrides = [f"data.validation={table['data']['validation']}", f"tune.seeds={table['tune']['seeds']}"]
-    for line in re.findall(r"--set ('[^']+'|\S+)", page):
+    for line in re.findall(r"rates\.toml --set ('[^']+'|\S+)", page):
         overrides.append(line.strip("'"))
         if "sweep" in line:
             assert len(expand_draft(read_experiment(tmp_path / "rates.toml", overrides)).arms) == 4
