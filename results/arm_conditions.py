@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from decentral.errors import format_toml_value, join_with_and
-from decentral.results.scenarios import SERVER_LINK_KEYS, is_scenario
+from decentral.results.scenarios import SERVER_LINK_KEYS, group_arms, is_scenario
 
 _MAX_LISTED = 3
 """The most keys that a warning lists, and the most values that it lists for each key."""
@@ -122,29 +122,14 @@ def find_differences(jobs: Sequence[Conditions], resolved: Mapping[str, Any]) ->
         jobs: one job of each arm, all with the same seed. The caller leaves out the upper bounds.
         resolved: the experiment, as in ``resolved.json``. Only its sweep and its variants are read.
     """
-    trained = [job for job in jobs if job.values.get("train.mode") != "none"]
+    trained = {job.settings["name"]: job for job in jobs if job.values.get("train.mode") != "none"}
     found: dict[str, Difference] = {}
-    for group in _group_by_scenario(trained, resolved):
+    for _, arms in group_arms(resolved, list(trained)):
+        group = [trained[arm] for arm in arms]
         for compare in (_compare_speeds, _compare_settings, _compare_timelines, _compare_budgets):
             for difference in compare(group):
                 found.setdefault(difference.subject, difference)
     return list(found.values())
-
-
-def _group_by_scenario(jobs: list[Conditions], resolved: Mapping[str, Any]) -> Iterator[list[Conditions]]:
-    """Yield the jobs of each scenario. An arm that lacks a swept key is compared at each of its values."""
-    variants = resolved.get("variants") or {}
-    if len(variants) == len({variant["arm"] for variant in variants.values()}):
-        yield jobs  # Nothing is swept, or a tuning has chosen one variant of each arm.
-        return
-    keys = {key.strip() for entry in resolved["sweep"] if is_scenario(entry) for key in entry.split(",")}
-    groups: dict[frozenset[tuple[str, str]], list[Conditions]] = {}
-    for job in jobs:
-        values = variants[job.settings["name"]]["values"]
-        scenario = frozenset((key, repr(values[key])) for key in values if key in keys)
-        groups.setdefault(scenario, []).append(job)
-    for scenario in groups:
-        yield [job for other, group in groups.items() if other <= scenario for job in group]
 
 
 def _compare_speeds(jobs: Sequence[Conditions]) -> Iterator[Difference]:

@@ -6,7 +6,23 @@ from collections import Counter
 
 from decentral.results.arm_conditions import Conditions, Difference, find_differences
 from decentral.results.read import Run
-from decentral.results.sweeps import find_sweep_run
+from decentral.results.scenarios import describe_unequal_grids
+from decentral.results.sweeps import describe_boundary_optima, find_sweep_run
+
+
+def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
+    """Return the sentences that say why the comparison may be unfair. They belong beside every ranking.
+
+    With ``for_paper``, the sentences give no advice to the user.
+    """
+    sweep_run = find_sweep_run(run)
+    if sweep_run is None:
+        return describe_unequal_conditions(run)
+    edges = describe_boundary_optima(sweep_run)
+    if edges and for_paper:
+        edges = ["Some of the best hyperparameters lie at the edge of their grid"]
+    grids = [f"{line}." for line in (*describe_unequal_grids(sweep_run.resolved), *edges)]
+    return describe_unequal_conditions(run) + grids
 
 
 def describe_unequal_conditions(run: Run) -> list[str]:

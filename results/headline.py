@@ -9,7 +9,9 @@ import numpy as np
 import pandas as pd
 
 from decentral.errors import join_with_and
+from decentral.notes import Note
 from decentral.results.compare import compare_arms, drop_upper_bounds, find_fastest_arm
+from decentral.results.fairness import list_warnings
 from decentral.results.local_evaluation import describe_local_evaluation
 from decentral.results.metrics import (
     Target,
@@ -41,7 +43,6 @@ from decentral.results.sweeps import (
     format_assignments,
     group_by_scenario,
     has_hyperparameters,
-    warn_of_boundary_optima,
 )
 from decentral.results.tables import build_terminal_table, describe_stopped_jobs, format_time_ratios
 from decentral.results.target_levels import collect_level_times, find_later_leader
@@ -84,13 +85,8 @@ def summarize_for_terminal(run: Run) -> TerminalSummary:
         f"{job.arm} seed {job.seed} is damaged: {job.cause}." for job in run.jobs if job.state == DAMAGED
     ]
     sentences += [describe_stopped_jobs(run), summarize_guarantees(run), *damaged[:3]]
-    warnings = [f"WARNING: {text}" for text in list_warnings(run)]
+    warnings = [str(Note.warning(text)) for text in list_warnings(run)]
     return headings, rows, legend + "\n".join([" ".join(filter(None, sentences)), *warnings])
-
-
-def list_warnings(run: Run) -> list[str]:
-    """Return the sentences that say why the comparison may be unfair. They belong beside the verdict."""
-    return warn_of_boundary_optima(run)
 
 
 def build_headline(run: Run) -> str:

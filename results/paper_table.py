@@ -19,6 +19,7 @@ from decentral.results.compare import (
     drop_upper_bounds,
     is_comparable,
 )
+from decentral.results.fairness import list_warnings
 from decentral.results.local_evaluation import describe_local_evaluation, is_all_local
 from decentral.results.markup import CODE_POINT, escape_latex, escape_markdown
 from decentral.results.quantities import NEVER, format_metric_value
@@ -61,6 +62,7 @@ def format_paper_table(run: Run, kind: TableFormat, columns: str | Sequence[str]
         *filter(None, [describe_local_evaluation(run)]),
         *_describe_bold_type(run, ranked, comparable, shown),
         *_describe_target(run, shown),
+        *list_warnings(run, for_paper=True),
         *_list_caveats(run),
     ]
     if kind == "markdown":
@@ -236,9 +238,6 @@ def _list_caveats(run: Run) -> list[str]:
         ),
         "The best of several hyperparameter values is optimistic, because it is selected on the same data.": (
             sweep_run is run and sweeps.has_hyperparameters(run)
-        ),
-        "Some of the best hyperparameters lie at the edge of their grid.": bool(
-            sweeps.warn_of_boundary_optima(run)
         ),
         "Methods that were stopped at the target have no final results.": bool(run.stopped_jobs),
         "The run is incomplete.": not run.complete,

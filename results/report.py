@@ -33,12 +33,12 @@ from decentral.results.compare import (
     rank_arms,
 )
 from decentral.results.csv_text import format_csv
+from decentral.results.fairness import list_warnings
 from decentral.results.figures import Plot, explain_curves, list_recorded_plots, plots
 from decentral.results.headline import (
     build_headline,
     describe_lack_of_learning,
     explain_headline,
-    list_warnings,
     summarize_for_terminal,
 )
 from decentral.results.local_evaluation import describe_local_evaluation, list_local_arms

@@ -71,3 +71,21 @@ def group_arms(resolved: Mapping[str, Any], arms: Sequence[str]) -> list[tuple[d
         if group not in groups and not any(scenario.items() < other.items() for other in scenarios.values()):
             groups.append(group)
     return groups
+
+
+def describe_unequal_grids(resolved: Mapping[str, Any]) -> list[str]:
+    """Return a warning if the arms of a sweep try different numbers of hyperparameter combinations.
+
+    ``resolved`` holds the ``sweep`` and the ``variants`` of the experiment, as in resolved.json.
+    """
+    keys = [key.strip() for entry in resolved["sweep"] if not is_scenario(entry) for key in entry.split(",")]
+    grids: dict[str, set[str]] = {}
+    for variant in resolved["variants"].values():
+        grids.setdefault(variant["arm"], set()).add(repr([variant["values"].get(key) for key in keys]))
+    if len({len(grid) for grid in grids.values()}) < 2:
+        return []
+    counts = ", ".join(f"{len(grid)} for {arm}" for arm, grid in grids.items())
+    return [
+        f"The arms try different numbers of hyperparameter combinations ({counts}), which can favor the arms "
+        "that try more"
+    ]

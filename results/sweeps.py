@@ -26,7 +26,14 @@ from decentral.results.metrics import (
 )
 from decentral.results.quantities import DASH, SECONDS, build_quantities, format_metric_value, format_ratio
 from decentral.results.read import JOB, Run, read_run
-from decentral.results.scenarios import group_arms, is_scenario, is_sweep, map_base_arms, read_swept_values
+from decentral.results.scenarios import (
+    describe_unequal_grids,
+    group_arms,
+    is_scenario,
+    is_sweep,
+    map_base_arms,
+    read_swept_values,
+)
 from decentral.results.statistics import bound_ratios
 from decentral.results.tables import Cell, Table, format_setting
 from decentral.results.winners import find_winners
@@ -278,11 +285,11 @@ def build_panels(run: Run) -> list[Panel]:
             key: value for key, value in values.items() if for_panel != (has_one_arm and key in first_keys)
         }
 
-    max_keys = max(len(select_values(name, for_panel=True)) for name in arms)
     combinations = [select_values(name, for_panel=True) for name in arms]
     result = []
     for number, values in enumerate(combinations):
-        if len(values) == max_keys and values not in combinations[:number]:
+        is_partial = any(values.items() < other.items() for other in combinations)
+        if not is_partial and values not in combinations[:number]:
             matching = [
                 name for name in arms if select_values(name, for_panel=True).items() <= values.items()
             ]
@@ -339,6 +346,7 @@ def select_hyperparameters(run: Run) -> Selection:
         f"({quantity.title} {quantity.format_value(trial.mean)})"
         for arm, trial in best_by_arm.items()
     ]
+    lines += describe_unequal_grids(run.resolved)
     return Selection(
         {arm: trial.name for arm, trial in best_by_arm.items()}, lines + describe_boundary_optima(run)
     )
@@ -378,6 +386,8 @@ def describe_boundary_optima(run: Run) -> list[str]:
                 tried = [other.values[entry] for other in candidates if other.arm == arm]
                 if not all(map(is_number, tried)) or len({*tried}) < 2 or min(tried) < value < max(tried):
                     continue
+                if value == min(tried) == 0:  # A momentum or a weight decay cannot be smaller.
+                    continue
                 extreme, direction = ("largest", "larger") if value == max(tried) else ("smallest", "smaller")
                 message = (
                     f"{arm} is best with the {extreme} {entry} that was tried, "
@@ -385,12 +395,6 @@ def describe_boundary_optima(run: Run) -> list[str]:
                 )
                 warnings.setdefault(message, []).append(scenario)
     return [f"{_describe_scope(scenarios, len(groups))}{message}" for message, scenarios in warnings.items()]
-
-
-def warn_of_boundary_optima(run: Run) -> list[str]:
-    """Return the warnings of ``describe_boundary_optima`` as sentences, for a sweep or a tuned ``run``."""
-    sweep_run = find_sweep_run(run)
-    return [] if sweep_run is None else [f"{line}." for line in describe_boundary_optima(sweep_run)]
 
 
 def _describe_scope(scenarios: Sequence[str], total: int) -> str:
@@ -457,7 +461,7 @@ def build_slowdown_table(run: Run) -> Table | None:
     """Return a table of how many times longer each arm took to reach the target than the first arm.
 
     Each ratio compares jobs with the same seed and the same swept values, as in Figure 6a of the DivShare
-    paper. The result is None if there is no target metric or only one arm.
+    paper. The result is None if there is no target metric or no such pair of jobs.
     """
     baseline_arm = list_trials(run)[0].arm if list_trials(run) else None
     others = [trial for trial in list_trials(run) if trial.arm != baseline_arm]
@@ -480,7 +484,7 @@ def build_slowdown_table(run: Run) -> Table | None:
                 for entry, value_of_trial in trial.values.items()
             }
             cells[replace(trial, values=values)] = Cell(format_slowdown(trial, baseline))
-    return _arrange_cells(run, cells)
+    return _arrange_cells(run, cells) if cells else None
 
 
 def format_slowdown(trial: Trial, baseline: Trial) -> str:
@@ -551,11 +555,10 @@ def build_sweep_section(run: Run) -> Section | None:
             f"{format_metric_value(sweep_run, sweep_run.target)}, averaged over seeds {seeds}. Jobs were "
             "stopped at the target, so their final results cannot be compared"
         )
+    warnings = describe_boundary_optima(sweep_run) + describe_unequal_grids(sweep_run.resolved)
     if sweep_run is run:
         text = f"For each combination of values, the table shows the {criterion}. {_explain_highlights(run)}"
-        return Section(
-            False, text, describe_boundary_optima(run), build_sweep_table(run), _build_slowdown_section(run)
-        )
+        return Section(False, text, warnings, build_sweep_table(run), _build_slowdown_section(run))
     run_seeds = ", ".join(str(seed) for seed in run.resolved["seeds"])
     chosen = "; ".join(
         f"{arm} with {format_assignments(trial.values)}"
@@ -566,4 +569,4 @@ def build_sweep_section(run: Run) -> Section | None:
         f"chosen values are: {chosen}. The rest of this report uses these values, "
         f"separate seeds ({run_seeds}) and the test split."
     )
-    return Section(True, text, describe_boundary_optima(sweep_run), build_sweep_table(sweep_run))
+    return Section(True, text, warnings, build_sweep_table(sweep_run))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from html import unescape
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,9 @@ from decentral.launch.plan.fairness import describe_unequal_jobs
 from decentral.launch.plan.shared_compute import share_compute_times
 from decentral.launch.plan.study import build_study
 from decentral.results.fairness import describe_unequal_conditions
+from decentral.results.notebook import Results
 from decentral.results.read import read_run
+from decentral.results.report import render_report
 from tests.support.harness import write_and_load_experiment
 from tests.support.paths import ROOT
 
@@ -111,6 +114,14 @@ def test_the_commands_and_the_run_folder_agree(
         assert result.output.count(f"WARNING: The arms {expected} Give all arms") == 1
     run = read_run(next(tmp_path.glob("fair-*")))
     assert describe_unequal_conditions(run) == [f"{subject} {expected}"]
+    assert f"WARNING: {subject} {expected}\n" in result.output
+    results = Results(run.folder)
+    for shown in (
+        unescape(render_report(run, ())),
+        results.table("markdown").replace("\\", ""),
+        repr(results),
+    ):
+        assert shown.count(expected) == 1
     assert not any(expected in note for note in run.manifest["notes"])
 
 
