@@ -16,13 +16,13 @@ from tests.support.tiers import mark_exhaustive
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("name", HANDWRITTEN)
+@pytest.mark.parametrize("name", mark_exhaustive(HANDWRITTEN, except_for=list(HANDWRITTEN)[::4]))
 def test_model_matches_the_plain_loop(name: str) -> None:
     assert_matches_plain_loop(name)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", mark_exhaustive(RANDOM, except_for=list(RANDOM)[::6]))
+@pytest.mark.parametrize("name", mark_exhaustive(RANDOM, except_for=list(RANDOM)[::12]))
 def test_random_model_and_optimizer_match_the_plain_loop(name: str) -> None:
     print(RANDOM[name].model(), RANDOM[name].settings)  # pytest shows it after a failure
     assert_matches_plain_loop(name)
