@@ -46,6 +46,7 @@ nav:
   - Explanations:
       - how-it-works.md
       - engines.md
+      - statistics.md
       - glossary.md
   - Reference:
       - reference.md

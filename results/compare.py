@@ -306,7 +306,7 @@ def rank_arms(run: Run, table: pd.DataFrame) -> pd.DataFrame:
 def _subtract_by_seed(first: pd.Series[float], second: pd.Series[float]) -> Floats:
     """Return ``first - second`` for each seed that both series have."""
     first, second = first.align(second, join="inner")
-    return statistics.subtract(first.to_numpy(dtype=np.float64), second.to_numpy(dtype=np.float64))
+    return statistics.subtract(np.asarray(first, np.float64), np.asarray(second, np.float64))
 
 
 def compare_pairs(run: Run) -> pd.DataFrame:
