@@ -208,8 +208,12 @@ def _compare_budgets(jobs: Sequence[Conditions]) -> Iterator[Difference]:
 
     if not _are_close(steps) and not _are_close(samples) and len(set(map(describe, jobs))) > 1:
         clauses.append(f"run.max_rounds is {_list_values(jobs, describe)}")
+    elif not _are_close([job.step_s for job in jobs if job.compute_s]) and _are_close(steps):
+        # With equal times per step, the warning about the processor speed already names the larger batches.
+        batches = _compare_key(jobs, "train.batch") if not _are_close(samples) else ()
+        clauses += [f"they take equally many steps, but {clause}" for clause in batches]
     if clauses:
-        advice = "Give all arms the same run.time_limit_s, or the same total number of local steps."
+        advice = "Give all arms the same run.time_limit_s, or the same total amount of training."
         yield Difference("budget", "; ".join(clauses), advice)
 
 

@@ -27,6 +27,7 @@ import pandas as pd
 from decentral.results import metrics, statistics
 from decentral.results.columns import TARGET_COLUMNS, list_columns
 from decentral.results.read import JOB, Run
+from decentral.results.scenarios import group_arms
 from decentral.results.statistics import Estimate, Floats, average_over_seeds
 
 FINAL, LAST_ROUND, NO_EVALUATION = "final evaluation", "last common round", "no evaluation"
@@ -214,13 +215,24 @@ def _estimate_target_costs(run: Run) -> pd.DataFrame:
     if (target := metrics.find_target(run)) is not None:
         costs = metrics.traffic_to_target(run, target.value)
         traffic = metrics.collect_bounds(costs, "bytes_to_target")
-        fastest = find_fastest_arm(run, target.value)
+        baselines = find_baselines(run, target.value)
         for arm, times in metrics.collect_bounds(costs).items():
             ratio = Estimate()
-            if fastest is not None:
-                ratio = statistics.estimate_ratio(metrics.bound_time_ratios(costs, arm, fastest))
+            if arm in baselines:
+                ratio = statistics.estimate_ratio(metrics.bound_time_ratios(costs, arm, baselines[arm]))
             rows[arm] = [*statistics.estimate_cost(times), *statistics.estimate_cost(traffic[arm]), *ratio]
     return pd.DataFrame(list(rows.values()), list(rows), list(TARGET_ESTIMATES), dtype=np.float64)
+
+
+def find_baselines(run: Run, target: float) -> dict[str, str]:
+    """Map each ranked arm to the fastest arm of its scenario, unless there is none or more than one."""
+    times = metrics.collect_bounds(drop_upper_bounds(run, metrics.time_to_target(run, target)))
+    leaders: dict[str, set[str | None]] = {}
+    for _, arms in group_arms(run.resolved, list(times)):
+        leader = statistics.find_leader({arm: times[arm] for arm in arms})
+        for arm in arms:
+            leaders.setdefault(arm, set()).add(leader)
+    return {arm: leader for arm, (leader, *others) in leaders.items() if leader is not None and not others}
 
 
 def find_fastest_arm(run: Run, target: float) -> str | None:
@@ -294,13 +306,11 @@ def rank_arms(run: Run, table: pd.DataFrame) -> pd.DataFrame:
     jobs were stopped at the target, only the time to target counts.
     """
     if run.stopped_jobs and run.complete:
-        return table.sort_values("time_to_target_mid", kind="stable")
+        return table.sort_values("time_to_target", kind="stable")
     if run.metric.higher_is_better is None or not is_comparable(table):
         return table
     lower_is_better = not run.metric.higher_is_better
-    return table.sort_values(
-        ["time_to_target_mid", "node_avg"], ascending=[True, lower_is_better], kind="stable"
-    )
+    return table.sort_values(["time_to_target", "node_avg"], ascending=[True, lower_is_better], kind="stable")
 
 
 def _subtract_by_seed(first: pd.Series[float], second: pd.Series[float]) -> Floats:

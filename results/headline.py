@@ -50,6 +50,7 @@ from decentral.results.winners import (
     MORE_SEEDS,
     advise_on_costs,
     collect_costs,
+    count_diverged_seeds,
     find_winners,
     format_advice,
     is_trustworthy,
@@ -126,8 +127,8 @@ def explain_headline(run: Run) -> str:
         sentences = [
             _describe_uncertainty(run),
             describe_traffic(run),
-            _describe_harder_targets(run),
             describe_final_results(run),
+            _describe_harder_targets(run),
         ]
     return " ".join(filter(None, sentences))
 
@@ -161,8 +162,10 @@ def describe_traffic(run: Run) -> str:
     cheapest = find_winners(run, run.arms).get("bytes_to_target")
     sentences = []
     if first is not None and first != cheapest and traffic[first].any():
-        sentences.append(f"By then, {first} had sent {_format_cost(traffic, first, MB)} MB per node.")
-    if cheapest is not None:
+        sentences.append(f"{first} sent {_format_cost(traffic, first, MB)} MB per node until the target.")
+    if cheapest is not None and not traffic[cheapest].any():
+        sentences.append(f"{cheapest} reached the target without sending anything.")
+    elif cheapest is not None:
         amount = _format_cost(traffic, cheapest, MB)
         sentences.append(f"{cheapest} needed the least traffic, {amount} MB per node.")
     elif sentences and _count_seeds(run) >= MIN_SEEDS_FOR_CI:
@@ -231,14 +234,13 @@ def _compare_best_trials(run: Run) -> str:
     if len(groups) != 1 or not has_hyperparameters(run):
         return ""
     (trials,) = groups.values()
-    best_trials = list(find_best_trials(run, trials).values())
-    best_trials = [trial for trial in best_trials if trial.name not in run.upper_bounds]
-    if len(best_trials) < 2 or min(trial.seeds for trial in best_trials) < MIN_SEEDS_FOR_CI:
+    arms = {trial.arm for trial in trials if trial.name not in run.upper_bounds}
+    if len(arms) < 2 or _count_seeds(run) < MIN_SEEDS_FOR_CI or not find_best_trials(run, trials):
         return ""
     winner = find_significant_winner(run, trials)
     if winner is None:
         return "With these values, no arm is significantly better than all the others."
-    bias = " Its values were selected on the same results, so use [tune] for an unbiased comparison."
+    bias = " Its hyperparameters were selected on the same results, so use [tune] for an unbiased comparison."
     return (
         f"With these values, {winner.arm} is significantly better than all the "
         f"others.{bias if winner.hyperparameters else ''}"
@@ -416,26 +418,27 @@ def _describe_fastest_arm(run: Run, target: Target, fastest: str) -> str:
     others = [arm for arm in bounds if arm not in (fastest, *run.upper_bounds) and len(bounds[arm])]
     if not others:
         return f"{reached} {duration}."
-    others.sort(key=lambda arm: (np.isinf(bounds[arm]).sum(), bounds[arm].mean()))
+    others.sort(key=lambda arm: (np.isinf(bounds[arm]).sum(), bounds[arm][:, 1].mean()))
     if _find_first_arm(run, target) is not None:
         support = {1: "With a single seed, ", 2: "With both seeds, "}.get(_count_seeds(run), "")
         subject = f"the next arm, {others[0]}," if others[1:] else others[0]
-        return (
-            f"{support}{reached} first, {duration}; {subject} {_describe_rival(times, others[0], fastest)}."
-        )
+        comparison = _describe_rival(run, times, others[0], fastest)
+        return f"{support}{reached} first, {duration}; {subject} {comparison}."
     rival = next((arm for arm in others if count_slower_seeds(times, arm, fastest) is None), others[0])
-    facts = f"{reached} {duration}, and {rival} {_describe_rival(times, rival, fastest)}."
+    facts = f"{reached} {duration}, and {rival} {_describe_rival(run, times, rival, fastest)}."
     if not collect_costs(run, run.arms):
-        return f"{facts} The arms are not ranked, because the results of some jobs are missing."
+        return f"{facts} The times are not ranked, because the results of some jobs are missing."
     if _count_seeds(run) < MIN_SEEDS_FOR_CI:
         return f"{facts} The results do not show which arm is faster."
     return f"{facts} The difference is not significant."
 
 
-def _describe_rival(times: pd.DataFrame, rival: str, fastest: str) -> str:
+def _describe_rival(run: Run, times: pd.DataFrame, rival: str, fastest: str) -> str:
     """Return the predicate that says how the time of ``rival`` compares with the time of ``fastest``."""
     bounds = collect_bounds(times)
     missed = np.isinf(bounds[rival][:, 1])
+    if missed.any() and (diverged := count_diverged_seeds(run, rival)):
+        return "diverged" if diverged == len(missed) else f"diverged with {diverged} of {len(missed)} seeds"
     if missed.all():
         return f"did not reach it within {_format_number(bounds[rival].min())} s"
     if missed.any():

@@ -142,8 +142,12 @@ def _describe_values(run: Run, compared: pd.DataFrame, shown: _Columns) -> list[
     direction = {True: " (higher is better)", False: " (lower is better)", None: ""}
     traffic = " and traffic" if any("MB" in heading for heading, _ in shown.values()) else ""
     sentences = [f"{when} {split} {run.metric.title}{direction[run.metric.higher_is_better]}{traffic}."]
-    if set(compared["basis"]) == {STOPPED}:
-        sentences = [f"Time{traffic} until the target {split} {run.metric.title}."]
+    if not any(column.is_tested for column in COLUMNS if column.name in shown):
+        sentences = []
+        if shown.keys() & TARGET_COLUMNS:
+            sentences = [f"Cost of reaching the target {split} {run.metric.title}."]
+    if "node_std" in shown:
+        sentences.append("A lower standard deviation (SD) counts as better.")
     counts = sorted(set(compared["n"]) - {0})
     if counts == [1]:
         return [*sentences, "The values come from one seed, so there are no confidence intervals."]
@@ -180,6 +184,8 @@ def _describe_bold_type(
             f"Bold marks the best value{scope} if it is significantly better than that of every other method "
             "(two-sided t-tests at the 5 % level, paired by seed, each column on its own)."
         )
+        if sweeps.find_sweep_run(run) is run and sweeps.has_hyperparameters(run):
+            sentences.append("Between methods, the level is divided by the winner's number of variants.")
         untested = [column.title for column in COLUMNS if column.name in shown and not column.is_tested]
         if untested:
             titles = join_with_and([f"“{_rename_heading(run, title)}”" for title in untested])
@@ -199,14 +205,17 @@ def _describe_target(run: Run, shown: _Columns) -> list[str]:
     if not names or (target := metrics.find_target(run)) is None:
         return []
     sentences = [
-        f"The {tables.time_term(run)} and the traffic until the mean over nodes reaches "
-        f"{format_metric_value(run, target.value)} have intervals that cover the gap between two "
-        "evaluations, and are compared on a logarithmic scale."
+        f"The target is a mean over nodes of {format_metric_value(run, target.value)}.",
+        f"Its cost in {tables.time_term(run)} or traffic is known only between two evaluations.",
     ]
-    if "time_ratio" in shown:
-        sentences.append("Relative times are geometric means.")
+    if compare_arms(run)["n"].max() >= MIN_SEEDS_FOR_CI:
+        sentences.append("Intervals cover this gap, and a plain range is a gap that all seeds share.")
+        if "time_ratio" in shown:
+            sentences.append(
+                "Relative times are geometric means, or confidence limits if they are unbounded."
+            )
     if run.target is None:
-        sentences.append("This target lies 90 % of the way from the initial value to the best final value.")
+        sentences.append("The target lies 90 % of the way from the initial value to the best final value.")
     times = " ".join(cell.text for name in names for cell in shown[name][1].values())
     if NEVER in times:
         counted = re.search(rf"{NEVER} (in \d+ of \d+)", times)

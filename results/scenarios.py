@@ -76,11 +76,16 @@ def group_arms(resolved: Mapping[str, Any], arms: Sequence[str]) -> list[tuple[d
 def describe_unequal_grids(resolved: Mapping[str, Any]) -> list[str]:
     """Return a warning if the arms of a sweep try different numbers of hyperparameter combinations.
 
-    ``resolved`` holds the ``sweep`` and the ``variants`` of the experiment, as in resolved.json.
+    ``resolved`` is the experiment, as in resolved.json. Centralized training is not ranked, so it is ignored.
     """
+    if not is_sweep(resolved):
+        return []
     keys = [key.strip() for entry in resolved["sweep"] if not is_scenario(entry) for key in entry.split(",")]
     grids: dict[str, set[str]] = {}
-    for variant in resolved["variants"].values():
+    unranked = {arm["name"] for arm in resolved["arms"] if arm["algorithm"]["name"] == "centralized"}
+    for name, variant in resolved["variants"].items():
+        if name in unranked:
+            continue
         grids.setdefault(variant["arm"], set()).add(repr([variant["values"].get(key) for key in keys]))
     if len({len(grid) for grid in grids.values()}) < 2:
         return []

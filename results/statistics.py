@@ -9,8 +9,9 @@ if the target was not reached. Intervals cover both bounds, and tests use the le
 
 **Winners.** The arm with the best mean wins if a two-sided paired t-test at the 5 % level separates it from
 every other arm. All these tests must succeed, so they need no correction for the number of arms: with more
-equal arms, a false winner becomes less likely. Costs are compared by the logarithms of their ratios, so that
-"twice as long" and "half as long" count equally.
+equal arms, a false winner becomes less likely. In a sweep, a method has one try for each of its variants, so
+the level is divided by the number of these ``tries`` (Bonferroni). Costs are compared by the logarithms of
+their ratios, so that "twice as long" and "half as long" count equally.
 """
 
 from __future__ import annotations
@@ -35,27 +36,28 @@ _SIGN_TEST_SEEDS = 6
 """The fewest seeds whose agreement is significant in a two-sided sign test, because 2 / 2**6 < 5 %."""
 
 
-def t_interval(values: Sequence[float] | npt.NDArray[np.float64]) -> tuple[float, float]:
+def t_interval(values: Sequence[float] | Floats, tries: int = 1) -> tuple[float, float]:
     """Return the mean of independent values and the half-width of its 95 % confidence interval.
 
     The half-width is ``t_{0.975, n-1} * s / sqrt(n)``. It is NaN if there are fewer than ``MIN_SEEDS_FOR_CI``
-    values or if a value is not finite.
+    values or if a value is not finite. With several ``tries``, the interval is widened to hold for all.
     """
     sample = np.asarray(values, dtype=np.float64)
     n = len(sample)
     mean = float(sample.mean()) if n else math.nan
     if n < MIN_SEEDS_FOR_CI or not np.isfinite(sample).all():
         return mean, math.nan
-    return mean, float(_t_quantiles(np.array(n)) * sample.std(ddof=1) / math.sqrt(n))
+    return mean, float(_t_quantiles(np.array(n), tries) * sample.std(ddof=1) / math.sqrt(n))
 
 
-def _t_quantiles(seeds: npt.NDArray[Any]) -> npt.NDArray[np.float64]:
+def _t_quantiles(seeds: npt.NDArray[Any], tries: int = 1) -> npt.NDArray[np.float64]:
     """Return the quantile ``t_{0.975, n-1}`` for each seed count n, or NaN if n is too small."""
     if not (seeds >= MIN_SEEDS_FOR_CI).any():
         return np.full(seeds.shape, np.nan)
     from scipy.special import stdtrit  # The import takes 0.1 s, which runs with few seeds can skip.
 
-    return np.where(seeds >= MIN_SEEDS_FOR_CI, stdtrit(seeds - 1.0, (1 + CONFIDENCE_LEVEL) / 2), np.nan)
+    tail = (1 - CONFIDENCE_LEVEL) / 2 / tries
+    return np.where(seeds >= MIN_SEEDS_FOR_CI, stdtrit(seeds - 1.0, 1 - tail), np.nan)
 
 
 def average_over_seeds(frame: pd.DataFrame, by: list[str], values: list[str]) -> pd.DataFrame:
@@ -104,7 +106,7 @@ class Estimate(NamedTuple):
 
 
 def estimate_cost(bounds: Floats) -> Estimate:
-    """Estimate a mean cost. If all seeds have the same bounds, these bounds are the interval."""
+    """Estimate a mean cost. If all seeds have the same bounds, these replace the confidence interval."""
     if not len(bounds):
         return Estimate()
     middle, half_width = confidence_interval(bounds)
@@ -135,25 +137,25 @@ def estimate_ratio(ratios: Floats) -> Estimate:
     return Estimate(middle, _geometric_interval(ratios[:, 0])[0], _geometric_interval(ratios[:, 1])[1])
 
 
-def _geometric_interval(ratios: Floats) -> tuple[float, float]:
+def _geometric_interval(ratios: Floats, tries: int = 1) -> tuple[float, float]:
     """Return the ends of the confidence interval of a geometric mean, or 0 and infinity if it has none."""
     with np.errstate(all="ignore"):
-        mean, half_width = t_interval(np.log(ratios))
+        mean, half_width = t_interval(np.log(ratios), tries)
         if math.isnan(half_width):
             return 0.0, math.inf
         return float(np.exp(mean - half_width)), float(np.exp(mean + half_width))
 
 
-def exceeds_one(ratios: Floats) -> bool:
+def exceeds_one(ratios: Floats, tries: int = 1) -> bool:
     """Return whether the geometric mean of ``ratios``, one per seed, is significantly above 1."""
-    if len(ratios) >= MIN_SEEDS_FOR_CI and np.isinf(ratios).all():  # One arm may send nothing at all.
+    if len(ratios) >= MIN_SEEDS_FOR_CI and np.isinf(ratios).all():  # An arm sent nothing, or diverged.
         return True
-    return _geometric_interval(ratios)[0] > 1 + ROUNDING_TOLERANCE
+    return _geometric_interval(ratios, tries)[0] > 1 + ROUNDING_TOLERANCE
 
 
-def costs_less(bounds: Floats, rival: Floats) -> bool:
+def costs_less(bounds: Floats, rival: Floats, tries: int = 1) -> bool:
     """Return whether the cost ``bounds`` is significantly below ``rival``, wherever the true costs lie."""
-    return exceeds_one(bound_ratios(rival, bounds)[:, 0])
+    return exceeds_one(bound_ratios(rival, bounds)[:, 0], tries)
 
 
 def subtract(first: Floats, second: Floats) -> Floats:
@@ -163,13 +165,13 @@ def subtract(first: Floats, second: Floats) -> Floats:
     return differences[~np.isnan(differences)]
 
 
-def is_positive(differences: Floats) -> bool:
+def is_positive(differences: Floats, tries: int = 1) -> bool:
     """Return whether the mean of ``differences`` is significantly above 0."""
-    mean, half_width = t_interval(differences)
+    mean, half_width = t_interval(differences, tries)
     return mean > half_width
 
 
-def is_lower(values: Floats, rival: Floats) -> bool:
+def is_lower(values: Floats, rival: Floats, tries: int = 1) -> bool:
     """Return whether the finite ``values`` are significantly below ``rival``, which is NaN where it diverged.
 
     One diverged seed may be bad luck. The other seeds decide, unless all seeds or many seeds diverged.
@@ -178,18 +180,22 @@ def is_lower(values: Floats, rival: Floats) -> bool:
         return False
     if np.isnan(rival).sum() >= min(len(rival), _SIGN_TEST_SEEDS):
         return True
-    return is_positive(subtract(rival, values))
+    return is_positive(subtract(rival, values), tries)
 
 
 def find_leader(results: Mapping[str, Floats]) -> str | None:
-    """Return the arm with the lowest mean, or None if no arm has a finite result with every seed."""
-    means = {arm: seeds.mean() for arm, seeds in results.items() if len(seeds) and np.isfinite(seeds).all()}
+    """Return the arm with the lowest mean, or None if no arm has a finite result with every seed.
+
+    Of two bounds, the upper one counts, so that an arm gains nothing from being evaluated rarely.
+    """
+    highest = {arm: seeds.reshape(len(seeds), -1)[:, -1] for arm, seeds in results.items() if len(seeds)}
+    means = {arm: seeds.mean() for arm, seeds in highest.items() if np.isfinite(seeds).all()}
     return min(means, key=means.__getitem__, default=None)
 
 
 def find_winner(
     results: Mapping[str, Floats],
-    beats: Callable[[Floats, Floats], bool],
+    beats: Callable[[Floats, Floats, int], bool],
     methods: Mapping[str, str] | None = None,
 ) -> str | None:
     """Return the arm whose results are significantly lower than those of all its rivals, or None.
@@ -205,7 +211,8 @@ def find_winner(
         return None
     others = [arm for arm in results if arm != leader]
     rivals = [arm for arm in others if methods and methods[arm] != methods[leader]] or others
-    return leader if all(beats(results[leader], results[arm]) for arm in rivals) else None
+    tries = len(results) - len(rivals)
+    return leader if all(beats(results[leader], results[arm], tries) for arm in rivals) else None
 
 
 class Remedies(NamedTuple):
@@ -225,7 +232,7 @@ def find_remedies(bounds: Floats, rival: Floats) -> Remedies:
     least = bound_ratios(rival, bounds)[:, 0]
     overlaps = not least.all() or bool(np.log(least).mean() <= ROUNDING_TOLERANCE)
     if np.isinf(rival).any():
-        return Remedies(seeds=not overlaps, evaluations=False, longer_run=True)
+        return Remedies(seeds=not overlaps, evaluations=False, longer_run=bool(np.isfinite(rival).any()))
     if len(bounds) < MIN_SEEDS_FOR_CI:
         return Remedies(seeds=True, evaluations=overlaps, longer_run=False)
     middles = bound_ratios(rival.mean(axis=1, keepdims=True), bounds.mean(axis=1, keepdims=True))[:, 0]

@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 from decentral.results.labels import make_label, make_unique_labels
 from decentral.results.quantities import format_metric_value
 from decentral.results.read import Run
-from decentral.results.statistics import estimate_cost, t_interval
+from decentral.results.statistics import estimate_cost, find_leader, t_interval
 from decentral.results.style import (
     add_arm_legend,
     assign_styles,
@@ -70,8 +70,9 @@ class _Measure(NamedTuple):
         Each candidate is one arm with one combination of swept values. Candidates that lack a finite value
         for some seed are skipped. The result is None if all are skipped.
         """
-        known = [trial for trial in candidates if not math.isnan(self.mean(trial))]
-        return max(known, key=lambda trial: self.sign * self.mean(trial), default=None)
+        known = {trial.name: trial for trial in candidates if not math.isnan(self.mean(trial))}
+        leader = find_leader({name: -self.sign * self.seed_values(trial) for name, trial in known.items()})
+        return None if leader is None else known[leader]
 
 
 def _sign(run: Run) -> float:

@@ -85,9 +85,9 @@ class Trial:
 
     @property
     def mean_time_s(self) -> float:
-        """The time to the target averaged over all seeds, or NaN if any seed did not reach the target."""
+        """The mean of ``times``, by which trials are ordered, or NaN if any seed missed the target."""
         known = len(self.times) == self.seeds and np.isfinite(self.times).all()
-        return float(self.time_bounds.mean()) if known else math.nan
+        return float(self.times.mean()) if known else math.nan
 
     @property
     def scenario(self) -> dict[str, Any]:

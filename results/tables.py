@@ -28,7 +28,7 @@ from decentral.results.compare import (
     STATISTICS,
     STOPPED,
     compare_arms,
-    find_fastest_arm,
+    find_baselines,
     rank_arms,
     select_counted_jobs,
     summarize_jobs,
@@ -463,9 +463,12 @@ def _format_target_column(run: Run, name: str) -> tuple[str, dict[str, str]] | N
     if name in TARGET_BOUNDS:
         index = list(TARGET_BOUNDS).index(name)
         return name_target_columns(run, target.value)[index], format_target_costs(run, target.value)[index]
-    if (fastest := find_fastest_arm(run, target.value)) is None:
+    if not (baselines := find_baselines(run, target.value)):
         return None
-    ratios = format_time_ratios(time_to_target(run, target.value), fastest)
+    times = time_to_target(run, target.value)
+    ratios = {arm: format_ratio(bound_time_ratios(times, arm, other)) for arm, other in baselines.items()}
+    names = set(baselines.values())
+    fastest = names.pop() if len(names) == 1 else "the fastest in its scenario"
     return f"time relative to {fastest}", ratios | dict.fromkeys(run.upper_bounds, "not ranked")
 
 
@@ -505,9 +508,8 @@ def build_target_table(run: Run) -> tuple[Table | None, str]:
         [f"{seed}: {cell}" for seed, cell in zip(times["seed"], cells, strict=True)], times.index
     )
     ratio_heading, ratios = _format_target_column(run, "time_ratio") or ("", {})
-    table = table.merge(compare_arms(run)[["arm", "time_to_target_mid"]], on="arm")
     rows = []
-    for _, row in table.sort_values("time_to_target_mid", kind="stable").iterrows():
+    for _, row in table.sort_values("time_s", kind="stable").iterrows():
         arm = str(row["arm"])
         css_class = "warn" if row["never"] > 0 else ""
         rows.append(
@@ -516,7 +518,7 @@ def build_target_table(run: Run) -> tuple[Table | None, str]:
                 Cell(time_texts[arm], css_class),
                 Cell(f"{row['reached']} of {row['n']}", css_class),
                 *([Cell(str(row["unfinished"]) if row["unfinished"] else DASH)] if has_unfinished else []),
-                *([Cell(ratios[arm])] if ratios else []),
+                *([Cell(ratios.get(arm, DASH))] if ratios else []),
                 Cell("; ".join(seed_texts[times["arm"] == arm])),
             ]
         )

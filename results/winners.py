@@ -14,7 +14,13 @@ import pandas as pd
 from decentral.errors import join_with_and
 from decentral.results import metrics, statistics
 from decentral.results.columns import COLUMNS
-from decentral.results.compare import compare_arms, drop_upper_bounds, is_comparable, select_counted_jobs
+from decentral.results.compare import (
+    compare_arms,
+    drop_upper_bounds,
+    is_comparable,
+    select_counted_jobs,
+    summarize_jobs,
+)
 from decentral.results.read import NOT_TRUSTWORTHY, Run
 from decentral.results.scenarios import group_arms, is_sweep, map_base_arms
 from decentral.results.statistics import Floats
@@ -67,7 +73,9 @@ def _collect_metrics(run: Run, group: pd.DataFrame) -> dict[str, dict[str, Float
 def collect_costs(run: Run, arms: Iterable[str], name: str = "time_to_target") -> dict[str, Floats]:
     """Return the bounds on the cost ``name`` for each ranked arm in ``arms``, or {} unless all are known.
 
-    Leaving out the jobs that have not finished would favor a slow arm.
+    Leaving out the jobs that have not finished would favor a slow arm. If an arm diverged before the target
+    with every seed, its cost is infinite. If it missed the target without any traffic, it is no rival for
+    the least traffic.
     """
     ranked = set(arms) - set(run.upper_bounds)
     jobs = [job for job in run.jobs if job.arm in ranked]
@@ -77,7 +85,20 @@ def collect_costs(run: Run, arms: Iterable[str], name: str = "time_to_target") -
     costs = metrics.traffic_to_target(run, target.value)
     bounds = metrics.collect_bounds(costs[costs["arm"].isin(ranked)], name)
     seeds = {job.seed for job in jobs}
-    return bounds if sum(map(len, bounds.values())) == len(ranked) * len(seeds) else {}
+    if sum(map(len, bounds.values())) != len(ranked) * len(seeds):
+        return {}
+    for arm in [arm for arm in bounds if np.isinf(bounds[arm][:, 1]).all()]:
+        if count_diverged_seeds(run, arm) == len(seeds):
+            bounds[arm] = np.full_like(bounds[arm], np.inf)
+        elif not bounds[arm][:, 0].any():
+            del bounds[arm]
+    return bounds
+
+
+def count_diverged_seeds(run: Run, arm: str) -> int:
+    """Return the number of seeds with which some node of ``arm`` has diverged."""
+    jobs = summarize_jobs(run)
+    return int((jobs.loc[jobs["arm"] == arm, "nonfinite"] > 0).sum())
 
 
 @lru_cache(maxsize=1)

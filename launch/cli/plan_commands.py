@@ -70,7 +70,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         )
     for line in describe_networks(representative_jobs(study)) + describe_privacy(representative_jobs(study)):
         typer.echo(line)
-    for line in describe_unequal_grids(study.experiment.model_dump(include={"sweep", "variants"})):
+    for line in describe_unequal_grids(study.experiment.resolved()):
         typer.echo(f"{line}.")
     engines = choose_engines(study.jobs)
     for line in describe_engines(study.jobs, engines):

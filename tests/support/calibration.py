@@ -46,8 +46,8 @@ def run_trial(rng, arms, seeds, gap):
     traffic = {arm: row * rng.lognormal(0, 0.05, (seeds, 1)) for arm, row in bounds.items()}
     errors = np.round(0.2 + 0.02 * draw(), 3)
     diverged = np.where(rng.random(errors.shape) < 0.2, np.nan, errors)
-    variants = name_rows(draw(3 * arms))
-    methods = {name: str(int(name) // 3) for name in variants}
+    variants = name_rows(draw(12 + arms - 1))  # One method has twelve variants, and the others have one.
+    methods = {name: str(max(11, int(name))) for name in variants}
     first = statistics.find_winner(bounds, statistics.costs_less)
     best = statistics.find_winner(name_rows(errors), statistics.is_lower)
     later = None

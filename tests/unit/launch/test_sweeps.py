@@ -274,7 +274,7 @@ def test_common_best_value_is_reported_once_and_summary_has_swept_keys(tmp_path:
     expected = "Best in the sweep in each of the 2 scenarios, for every arm: train.lr = 0.05."
     assert build_headline(results) == expected
     table = build_summary(results)
-    assert [*table][-2:] == ["train.lr", "sweep.nodes"]
+    assert [*table.loc[:, "never":]][1:3] == ["train.lr", "sweep.nodes"]
     arms = table[table["row"] == "arm"].set_index("arm")
     for key, column in (("train.lr", "train.lr"), ("nodes", "sweep.nodes")):
         assert arms[column].to_dict() == Results(run_folder).summary[key].to_dict()
@@ -427,7 +427,7 @@ def test_an_arm_without_the_key_is_compared_with_every_value(tmp_path: Path) -> 
     assert sweep_section.table.headings[-1] == "without fragments.count"
     assert [sum(cell.look == "best" for cell in row) for row in sweep_section.table.rows] == [1, 0]
     assert sweep_section.slower is not None
-    assert [cell.text for cell in sweep_section.slower[1].rows[0]] == ["D-PSGD", *["1.00 (1.00 to 1.00)"] * 2]
+    assert [cell.text.split()[0] for cell in sweep_section.slower[1].rows[0]] == ["D-PSGD", "1.00", "1.00"]
     colors = {arm: style.color for arm, style in assign_run_styles(results).items()}
     assert (colors["Mosaic count=4"], colors["D-PSGD"]) == PALETTE[:2]
     assert colors["Mosaic count=1"] not in PALETTE

@@ -244,3 +244,4 @@ def test_the_report_and_the_paper_mark_the_same_winners_in_each_scenario(tmp_pat
     assert [arm.text for arm, cell in table.rows if cell.look == "best"] == ["a 8", "b 16"]
     bold = re.findall(r"(\w) +\| (\d+) +\| +\*\*", results.table("markdown", "avg_model"))
     assert bold == [("a", "8"), ("b", "16")]
+    assert results.summary.loc[["a 8", "b 16"], "time_ratio_high"].tolist() == [1, 1]

@@ -135,7 +135,7 @@ INCOMPLETE_RUNS: list[tuple[SyntheticRun, list[str]]] = [
             "First cause: node 2 died of SIGKILL",
             "round 12 of 20; 0 of 4 nodes finished, 4 have a log",
             "nothing was measured",
-            "No best value is marked",
+            "No best metric is marked",
             "the log has no end event for 4 of 4 nodes (0-3)",
         ],
     ),
@@ -176,7 +176,7 @@ UNUSUAL_RUNS: dict[str, tuple[SyntheticRun, set[str]]] = {
     # The RMSE grows, so no arm improves on its initial model.
     "lower is better": (
         SyntheticRun(arms=(SyntheticArm(name="a"),), seeds=(1,), metric="rmse", higher_is_better=False),
-        FIGURES - {"time_to_target"},
+        FIGURES - {"time_to_target", "time_to_each_target"},
     ),
     "all diverged": (
         SyntheticRun(arms=(SyntheticArm(name="a", diverged=(0, 1, 2, 3)),), seeds=(1, 2)),
@@ -248,8 +248,8 @@ def test_report_ranks_arms_and_states_traffic_and_graph(tmp_path: Path) -> None:
     fast = SyntheticArm(name="fast", settings={"topology": {"name": "regular", "settings": {"degree": 4}}})
     run = read_run(SyntheticRun(arms=(slow, fast), target=0.5).write(tmp_path / "run"))
     assert describe_traffic(run) == (
-        "By then, fast had sent 10.0 to 20.0 MB per node. No arm needed significantly less traffic than all "
-        "the others."
+        "fast sent 10.0 to 20.0 MB per node until the target. No arm needed significantly less traffic than "
+        "all the others."
     )
     assert dict(list_facts(run))["graph"] == "ring (slow); regular: degree 4 (fast)"
     rows = Page(render_report(run, ())).text

@@ -296,7 +296,7 @@ HEADLINE_CASES: dict[str, tuple[SyntheticRun, str]] = {
             state="interrupted",
         ),
         "So far: fast reached 50 % accuracy after 2.00 to 2.25 s, and slow needed 1.42 to 1.80 times as "
-        "long. The arms are not ranked, because the results of some jobs are missing.",
+        "long. The times are not ranked, because the results of some jobs are missing.",
     ),
     "no seed in common": (
         SyntheticRun(
@@ -308,6 +308,10 @@ HEADLINE_CASES: dict[str, tuple[SyntheticRun, str]] = {
         ),
         "So far: fast reached 50 % accuracy after 1.25 to 2.50 s, and slow needed 5.00 to 10.00 s. The arms"
         " are not ranked, because the results of some jobs are missing.",
+    ),
+    "diverged": (
+        SyntheticRun(arms=(SLOW, replace(FAST, diverged=(0,))), target=0.5),
+        "slow reached 50 % accuracy first, after 5.0 to 10.0 s; fast diverged.",
     ),
     "from the start": (
         SyntheticRun(arms=(FAST, SLOW), seeds=(1, 2), target=0.0),
@@ -445,6 +449,11 @@ INTERVAL_CASES: dict[str, tuple[Curves, str]] = {
         },
         "mosaic reached 64 % accuracy after 2.00 to 3.00 s, and el needed 1.00 to 2.00 times as long. The "
         "difference is not significant.",
+    ),
+    "rare evaluations are no advantage": (
+        {"mosaic": [[(0, 0), (4, 0.7)]] * 3, "el": [[(0, 0), (2, 0.1), (3, 0.7)]] * 3},
+        "el reached 64 % accuracy after 2.00 to 3.00 s, and mosaic needed up to 4.00 s. The difference is "
+        "not significant.",
     ),
     "at the first evaluation": (
         {"mosaic": [[(0, 0), (1, 0.7)]] * 3, "el": [[(0, 0), (1, 0.1), (3, 0.1), (4, 0.7)]] * 3},
