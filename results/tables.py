@@ -199,10 +199,10 @@ def describe_sampling_error(run: Run) -> str:
     if run.metric.percent:
         level = level if 0 < level < 1 else 0.5
         error = estimate_sampling_error(math.sqrt(level * (1 - level)), *sizes)
-        size = f"up to ±{100 * error:.2g} percentage points"
+        size = f"up to {100 * error:.2g} percentage points"
     elif run.metric.name in _RELATIVE_DEVIATIONS and level > 0:
         error = estimate_sampling_error(level * _RELATIVE_DEVIATIONS[run.metric.name], *sizes)
-        size = f"about ±{error:.2g} if prediction errors are normally distributed"
+        size = f"about {error:.2g} if prediction errors are normally distributed"
     else:
         return f"{start} The sampling error of {run.metric.title} on this subset is unknown."
     return f"{start} At {format_metric_value(run, level)}, their sampling error is {size} (95 % confidence)."

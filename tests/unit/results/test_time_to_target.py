@@ -306,8 +306,8 @@ HEADLINE_CASES: dict[str, tuple[SyntheticRun, str]] = {
             absent=(("fast", 1), ("slow", 2)),
             state="interrupted",
         ),
-        "So far: fast reached 50 % accuracy after 1.25 to 2.50 s, and slow needed 5.00 to 10.00 s. The arms"
-        " are not ranked, because the results of some jobs are missing.",
+        "So far: fast reached 50 % accuracy after 1.25 to 2.50 s, and slow needed 5.00 to 10.00 s. The "
+        "times are not ranked, because the results of some jobs are missing.",
     ),
     "diverged": (
         SyntheticRun(arms=(SLOW, replace(FAST, diverged=(0,))), target=0.5),
@@ -430,7 +430,7 @@ def test_the_verdict_says_that_mosaic_leads_at_a_harder_target_on_cifar10(run: R
 @pytest.mark.slow
 def test_the_report_states_the_sampling_error_of_the_curves(run: Run) -> None:
     error = 100 * 1.96 * stats.hypergeom(10_000, 6_400, 500).std() / 500
-    assert f"At 64 %, their sampling error is up to ±{error:.1f} percentage points" in render_report(run, ())
+    assert f"At 64 %, their sampling error is up to {error:.1f} percentage points" in render_report(run, ())
 
 
 Curves = dict[str, list[list[tuple[float, float]]]]
