@@ -42,7 +42,6 @@ from decentral.launch.experiment.schema import (
     split_sweep_keys,
     to_hashable,
 )
-from decentral.results.scenarios import is_scenario
 
 T = TypeVar("T", bound=BaseModel)
 Table = dict[str, Any]
@@ -641,6 +640,8 @@ def _read_own_sweep(label: str, table: Table, problems: Sequence[str]) -> Table:
     """
     if "sweep" not in table:
         return {}
+    from decentral.results.scenarios import is_scenario  # Remote hosts import this module, but lack results/.
+
     header, errors = validate_table(Header, {"name": "arm", "sweep": _flatten_sweep(table)["sweep"]})
     sweep = {} if header is None else header.sweep
     for line in filter(is_scenario, sweep):
