@@ -170,7 +170,7 @@ def test_sweep_selects_by_time_and_says_which_jobs_were_stopped(runs: tuple[Run,
     assert "Fastest to the target in the sweep: dpsgd with train.lr = 0.2." in text
     note = f"stopped 6 of 9 jobs at the target: {run.arms[1]} (seeds 1, 2, 3); {run.arms[2]} (seeds 1, 2, 3)."
     assert note in text
-    mean_s = time_to_target(runs[0], TARGET)["time_s"][6:].mean()
+    mean_s = time_to_target(runs[0], TARGET)[["below_s", "time_s"]][6:].mean(axis=None)
     assert rows[0][1] == "never"
     assert float(rows[0][3].split()[0]) == pytest.approx(mean_s, abs=0.05)
     assert note in render_report(run, [])
