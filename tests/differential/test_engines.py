@@ -14,15 +14,17 @@ from tests.differential.plain_loop import train_plainly
 from tests.differential.zoo.catalog import HANDWRITTEN, RANDOM
 from tests.support.tiers import mark_exhaustive
 
+IN_CI = ("mlp", "gn_lenet", "batch_norm", "dropout")
+
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("name", mark_exhaustive(HANDWRITTEN, except_for=list(HANDWRITTEN)[::4]))
+@pytest.mark.parametrize("name", mark_exhaustive(HANDWRITTEN, except_for=IN_CI))
 def test_model_matches_the_plain_loop(name: str) -> None:
     assert_matches_plain_loop(name)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", mark_exhaustive(RANDOM, except_for=list(RANDOM)[::12]))
+@pytest.mark.parametrize("name", mark_exhaustive(RANDOM, except_for=["random_0"]))
 def test_random_model_and_optimizer_match_the_plain_loop(name: str) -> None:
     print(RANDOM[name].model(), RANDOM[name].settings)  # pytest shows it after a failure
     assert_matches_plain_loop(name)

@@ -188,6 +188,7 @@ def test_processes_give_the_same_bits(folder: Path, inline: Any) -> None:
     assert read_results(run) == read_results(inline)
 
 
+@pytest.mark.exhaustive
 def test_resumed_jobs_give_the_same_bits(folder: Path, inline: Any) -> None:
     """The jobs are inline, because on processes such short jobs can end before their first checkpoint."""
     run = run_arms(folder, [describe_arm(name, name) for name in EXAMPLES], "inline", checkpoint={"every": 2})

@@ -38,7 +38,7 @@ def _summarize(outcome: Outcome) -> tuple[object, ...]:
     return outcome.engine, outcome.models, repr([node.metrics for node in outcome.nodes])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_processes_give_the_same_bits_as_inline_on_every_engine() -> None:
     _assert_same_bits(["mlp", "own_generators", "weight_data_assigned"])
 

@@ -159,6 +159,7 @@ def test_examples_and_lazy_annotations_work_on_python_3_14(user: Environment, tm
     user.run("pytest", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'pytest'}", *tests)
 
 
+@pytest.mark.exhaustive
 def test_installed_copy_works_with_the_lowest_versions(user: Environment) -> None:
     lowest = ROOT / "tests" / "lowest.txt"
     user.create(python="3.11", torch=re.findall(r"(?m)^torch==(.*)", lowest.read_text())[0])

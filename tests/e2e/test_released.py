@@ -51,6 +51,7 @@ RELEASES = {
 }
 """The runs in the archive of each release."""
 RUNS = [(release, name) for release, names in RELEASES.items() for name in names]
+RESUMED_IN_CI = {("4ed473b", "own"), ("4cd385f7", "features"), ("a525c882", "all")}
 ROUNDING_NOISE = {"Pairs": [*range(6), *range(60, 66)]}
 """Entries of a model that are only compared where they must be bit-identical, by arm.
 
@@ -175,7 +176,10 @@ def find_exact_arms(folder: Path, manifest: Mapping[str, Any]) -> tuple[set[str]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("release", "name"), RUNS)
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [pytest.param(*run, marks=() if run in RESUMED_IN_CI else pytest.mark.exhaustive) for run in RUNS],
+)
 def test_a_run_is_read_and_resumed(release: str, name: str, tmp_path: Path) -> None:
     """The run is cut back to a checkpoint in its middle, and must end as it did in the released version."""
     run = unpack(release, tmp_path) / name
@@ -244,7 +248,7 @@ def test_shared_programs_import_only_listed_names() -> None:
     assert found - {*IMPORTS["documented"]} == {*IMPORTS["mentioned"]}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @needs_shared
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_shared_run_resumes_to_its_checksums(release: str, tmp_path: Path) -> None:

@@ -194,6 +194,7 @@ def test_unfinished_jobs_are_run_but_not_compared(run: Path, tmp_path: Path) -> 
     assert "1 identical, 1 not comparable" in call(tmp_path, "repeat", run, "--compare", second, code=8)
 
 
+@pytest.mark.exhaustive
 def test_a_tuned_run_with_reused_jobs_is_repeated_from_the_start(tmp_path: Path) -> None:
     project = tmp_path / "project"
     experiment = """topology = "ring"

@@ -80,6 +80,7 @@ def run_script(folder: Path, code: str, *, macos: bool = True) -> str:
     return output
 
 
+@pytest.mark.exhaustive
 def test_classes_of_a_script_with_threads_reach_the_workers(tmp_path: Path) -> None:
     """The workers also see the value that the script has assigned in another module."""
     code = """

@@ -62,7 +62,7 @@ def read_curve(run: Path, arm: str) -> Curve:
     return [(float(at), float(part["score"].mean())) for at, part in rows.groupby("time_s")]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_tracker_receives_each_metric_once_across_a_resume(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(CUSTOM_TRACKERS)
     arguments = ("--track", "mine:Heard", "--executor", "inline", "--set", "checkpoint.every=50")
@@ -92,7 +92,7 @@ def test_tracker_receives_each_metric_once_across_a_resume(tmp_path: Path) -> No
         )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_run_continues_when_a_tracker_fails(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(CUSTOM_TRACKERS)
     with Run(tmp_path, endless_experiment(), "--executor", "inline", "--track", "mine:Failing") as run:

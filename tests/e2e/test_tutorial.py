@@ -63,7 +63,7 @@ def test_the_tutorial_works_when_followed_literally(tmp_path: Path) -> None:
     check_results(tmp_path / "tutorial")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_notebook_runs(kernel: Any, tmp_path: Path) -> None:
     for cell in CODE_CELLS:
         reply = kernel.execute_interactive("".join(cell["source"]), timeout=600)["content"]

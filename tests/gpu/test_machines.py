@@ -66,6 +66,7 @@ def test_hidden_gpu_is_refused(machine: Machine) -> None:
     assert 'CUDA_VISIBLE_DEVICES="1"' in output
 
 
+@pytest.mark.exhaustive
 def test_results_do_not_depend_on_the_gpu_or_its_free_memory(machine: Machine) -> None:
     machine.write({"one": ON_GPU, "two": ON_GPU})
     ample = read_jobs(machine.run("inline"))
@@ -112,6 +113,7 @@ def write_host(machine: Machine) -> None:
     machine.variables["STRICT_GPU"] = "0"
 
 
+@pytest.mark.exhaustive
 def test_inline_jobs_use_the_gpus_of_a_host(machine: Machine) -> None:
     write_host(machine)
     machine.write({"one": ADAM | ON_GPU, "two": ADAM | ON_GPU, "cpu": ADAM})

@@ -55,7 +55,7 @@ def custom(task: str, **train) -> dict:
     return {"data.name": f"gpu_tasks:{task}"} | {f"train.{key}": value for key, value in train.items()}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_optimizers_and_custom_tasks(machine: Machine) -> None:
     arms = {
         "digits": {"train.momentum": 0.9},

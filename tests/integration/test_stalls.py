@@ -79,6 +79,7 @@ def has_wchan() -> bool:
         process.communicate()
 
 
+@pytest.mark.exhaustive
 def test_node_blocked_on_a_pipe_is_the_cause(tmp_path: Path) -> None:
     if not has_wchan():
         pytest.skip("this kernel hides /proc/PID/wchan")
