@@ -20,7 +20,7 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
         return describe_unequal_conditions(run)
     edges = describe_boundary_optima(sweep_run)
     if edges and for_paper:
-        edges = ["Some of the best hyperparameters lie at the edge of their grid"]
+        edges = ["Some of the best hyperparameters are at the edge of their grid"]
     grids = [f"{line}." for line in (*describe_unequal_grids(sweep_run.resolved), *edges)]
     return describe_unequal_conditions(run) + grids
 
