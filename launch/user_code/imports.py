@@ -17,6 +17,7 @@ import sys
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
@@ -350,9 +351,15 @@ def is_import_call(call: ast.Call) -> bool:
 def parse_imports(file: Path) -> set[str]:
     """Return the absolute names that ``file`` imports anywhere in its code."""
     try:
-        return set(list_imports(ast.walk(parse_source(file.read_bytes()))))
+        return set(_parse_source_imports(file.read_bytes()))
     except OSError:  # such a file cannot be imported anyway
         return set()
+
+
+@lru_cache(maxsize=10_000)
+def _parse_source_imports(source: bytes) -> frozenset[str]:
+    """Return the names that ``source`` imports. Every call of ``run.module`` asks for all files again."""
+    return frozenset(list_imports(ast.walk(parse_source(source))))
 
 
 def _import_graph(names: Iterable[str]) -> dict[str, set[str]]:
