@@ -52,7 +52,8 @@ case "$*" in
     --full)
         lint
         check_types_and_docs
-        check pytest --hypothesis-profile full
+        check pytest -m "not (alone or lab)" --hypothesis-profile full "${parallel[@]}"
+        check pytest -m "alone or lab" --hypothesis-profile full
         ;;
     *)
         lint

@@ -342,7 +342,7 @@ LINTERS = ("ruff", "ruff", "lint-imports")
                 ": <-m> <(alone or lab) and not exhaustive>",
             ],
         ),
-        (("--full",), (*LINTERS, "mypy", "mkdocs"), ["pytest in"]),
+        (("--full",), (*LINTERS, "mypy", "mkdocs"), [": <-m> <not (alone or lab)>", ": <-m> <alone or lab>"]),
         (("-k", "a name"), LINTERS, ["<-k> <a name>"]),
     ],
 )
