@@ -1,6 +1,7 @@
 """Compare the CPU time of decentral and SimGrid for the same transfers on a network with TCP.
 
     python -m tests.bench.simgrid_speed [--nodes 60] [--rounds 3] [--repeats 3] [--cfg network/optim:Full]
+    python -m tests.bench.simgrid_speed --sharing-tolerance 0.02
 
 This script needs g++ and SimGrid 3.32 (the Debian package libsimgrid-dev). The job is the case ``authors`` of
 ``tests.bench.network_speed``: DivShare without training, with ``tcp = true``, ``contention = "both"`` and
@@ -121,8 +122,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=Case.rounds)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--cfg", action="append", default=[], help="a setting of SimGrid, as NAME:VALUE")
+    parser.add_argument("--sharing-tolerance", type=float, default=0.0, help="SimGrid always shares exactly")
     options = parser.parse_args()
-    case = Case("authors", options.nodes, options.rounds)
+    case = Case("authors", options.nodes, options.rounds, {"sharing_tolerance": options.sharing_tolerance})
     cpu_s: dict[str, list[float]] = {"simgrid": [], "emulator": [], "network": []}
     with build_driver() as program:
         job = record_job(case)  # This run also imports and compiles everything that decentral needs.
