@@ -27,6 +27,7 @@ class Epidemic:
             ``nodes``. A common choice is log2 of the number of nodes, rounded up.
         dynamic: whether each node draws new recipients in every round. If false, the recipients never change,
             so some nodes may never receive a model.
+            Algorithms that are designed for a fixed graph, such as ``dpsgd``, change the default to false.
         per_fragment: whether a node draws separate recipients for each fragment of its model. If false, the
             node sends all fragments to the same recipients.
     """

@@ -235,5 +235,7 @@ def _describe_values(value: Mapping[str, Any], schema: Mapping[str, Any]) -> str
     if name == "array":
         return f"list of: {_describe_values(value.get('items', {}), schema)}"
     signs = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
-    limits = [f"{sign} {value[limit]:g}" for limit, sign in signs.items() if limit in value]
+    limits = [
+        f"{sign} {value[limit]:,}".removesuffix(".0") for limit, sign in signs.items() if limit in value
+    ]
     return " ".join([name, ", ".join(limits)]).strip()
