@@ -111,7 +111,8 @@ class Message(NamedTuple):
         kind: the purpose of the message.
         sequence: the sender's number for this message, by which the emulated network identifies it. Replies
             to requests have negative numbers, which the timekeeper assigns.
-        age: how much the model has been trained, as in Gossip Learning. It is 0 in other algorithms.
+        age: how much the model has been trained, as in Gossip Learning. An algorithm can also send another
+            integer here, such as FedAvg's weight. The default is 0.
         control_words: how many entries at the end of ``values`` are not model parameters, such as the indices
             of a sparse model (see ``decentral.sparse``). Only the sender needs this number, to compute the
             message size, so it is not transmitted.

@@ -37,7 +37,7 @@ def render_keys() -> str:
         "experiments. For a complete example, see [default.toml](../../launch/experiments/default.toml).",
         "To read about a key in a terminal, run for example `decentral help train.lr`. To check a file, run "
         "`decentral validate my.toml`, which reports mistakes and says how to fix them.",
-        "The keys in the first table, `[sweep]` and `[tune]` apply to the whole experiment. You can set any "
+        "`[sweep]`, `[tune]` and the keys in the first table apply to the whole experiment. You can set any "
         "other key for all arms, or inside an `[[arm]]` table for that arm only.",
         "A custom task also has the keys `data.exchange` and `data.buffers`, which decide "
         "[which parameters are exchanged](../guides/personalization.md#which-parameters-are-exchanged).",

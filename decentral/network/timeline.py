@@ -56,8 +56,9 @@ class Period(BaseModel):
         nodes: The nodes that this ``[[timeline]]`` entry affects, as node numbers or region names. The
             default is all nodes.
         to: The nodes at the other end of the affected links. If you set ``to``, only the links between
-            ``nodes`` and ``to`` change. If you omit ``to``, all links of ``nodes`` change. A new bandwidth
-            then applies to each node's total upload and download bandwidth.
+            ``nodes`` and ``to`` change. If you omit ``to``, a new bandwidth applies to each node's total
+            upload and download bandwidth. A cut or a new latency then applies between ``nodes`` and the
+            remaining nodes, or to all links if every node is selected.
         rate_mbps: The bandwidth of the affected links from ``from_s`` to ``until_s``, in Mbit/s. It applies
             in both directions. The value 0 is an outage, like ``cut = true``.
         rate_factor: The factor by which the bandwidth of the affected links is multiplied from ``from_s`` to
