@@ -358,7 +358,7 @@ def parse_imports(file: Path) -> set[str]:
 
 @lru_cache(maxsize=10_000)
 def _parse_source_imports(source: bytes) -> frozenset[str]:
-    """Return the names that ``source`` imports. Every call of ``run.module`` asks for all files again."""
+    """Return the names that ``source`` imports. The cache speeds up repeated calls of ``run.module``."""
     return frozenset(list_imports(ast.walk(parse_source(source))))
 
 
