@@ -122,9 +122,10 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=Case.rounds)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--cfg", action="append", default=[], help="a setting of SimGrid, as NAME:VALUE")
-    parser.add_argument("--sharing-tolerance", type=float, default=0.0, help="applies only to decentral")
+    parser.add_argument("--sharing-tolerance", type=float, help="applies only to decentral")
     options = parser.parse_args()
-    case = Case("authors", options.nodes, options.rounds, {"sharing_tolerance": options.sharing_tolerance})
+    settings = {} if options.sharing_tolerance is None else {"sharing_tolerance": options.sharing_tolerance}
+    case = Case("authors", options.nodes, options.rounds, settings)
     cpu_s: dict[str, list[float]] = {"simgrid": [], "emulator": [], "network": []}
     with build_driver() as program:
         job = record_job(case)  # This run also imports and compiles everything that decentral needs.
