@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 import pandas as pd
 from matplotlib.figure import Figure
@@ -13,20 +14,51 @@ from decentral.results.style import GRAY, add_arm_legend, assign_styles, encode_
 OVER_ROUNDS = ("mosaic-fig8-non-iid", "mosaic-degree-2")
 """The experiments whose curves are drawn over rounds instead of over time."""
 PANELS = {"node_avg": "mean over the nodes", "avg_model": "averaged model"}
-TARGET_PERCENT = {"five-algorithms": 60}
+TARGET_PERCENT = {"five-algorithms": 60, "five-algorithms-controls": 60}
+FIGURE_ARMS = {
+    "five-algorithms": {
+        "DivShare": ("five-algorithms", "DivShare"),
+        "SWIFT": ("five-algorithms", "SWIFT"),
+        "AD-PSGD": ("five-algorithms", "AD-PSGD"),
+        "Mosaic, degree 2": ("five-algorithms-controls", "Mosaic K=16, degree 2"),
+        "Mosaic, degree 6": ("five-algorithms", "Mosaic K=16"),
+        "EL, degree 2": ("five-algorithms-controls", "EL, degree 2"),
+        "EL, degree 6": ("five-algorithms", "EL"),
+    },
+    "five-algorithms-controls": {
+        "DivShare": ("five-algorithms", "DivShare"),
+        "SWIFT": ("five-algorithms", "SWIFT"),
+        "SWIFT (authors' code)": ("five-algorithms-controls", "SWIFT (authors' code)"),
+    },
+}
+"""The figures that combine several experiments, with the experiment and the arm of each label."""
+
+
+def read_sources(folder: Path) -> dict[str, dict[str, Any]]:
+    """Return the entry of each arm in the folder's sources.json."""
+    return dict(json.loads((folder / "sources.json").read_text(encoding="utf-8")))
+
+
+def read_curves(folder: Path) -> dict[str, pd.DataFrame]:
+    """Return the curves of an experiment's figure by their labels, which mark unfinished arms."""
+    own_arms = {arm: (folder.name, arm) for arm in read_sources(folder)}
+    curves = {}
+    for label, (experiment, arm) in FIGURE_ARMS.get(folder.name, own_arms).items():
+        source = read_sources(folder.parent / experiment)[arm]
+        suffix = "" if source["finished"] else " (partial)"
+        curves[label + suffix] = pd.read_csv(folder.parent / experiment / source["file"]).query("not final")
+    return curves
 
 
 def draw_experiment(folder: Path) -> Figure:
-    """Draw the accuracy of the nodes and of the averaged model. The legend marks unfinished arms."""
-    sources = json.loads((folder / "sources.json").read_text(encoding="utf-8"))
-    labels = [arm + " (partial)" * (not source["finished"]) for arm, source in sources.items()]
-    styles = list(assign_styles(labels).values())
+    """Draw the accuracy of the nodes and of the averaged model."""
+    curves = read_curves(folder)
+    styles = list(assign_styles(list(curves)).values())
     x, x_label = ("round", "round") if folder.name in OVER_ROUNDS else ("time_s", "emulated time (s)")
     figure, panels = new_figure(len(PANELS))
     panels[1].sharey(panels[0])
     for axes, (y, title) in zip(panels, PANELS.items(), strict=True):
-        for source, style in zip(sources.values(), styles, strict=True):
-            curve = pd.read_csv(folder / source["file"]).query("not final")
+        for curve, style in zip(curves.values(), styles, strict=True):
             axes.plot(curve[x], 100 * curve[y], color=style.color, marker=style.marker, markevery=5, ms=4)
         if folder.name in TARGET_PERCENT:
             axes.axhline(TARGET_PERCENT[folder.name], color=GRAY, linewidth=0.9, linestyle=":")

@@ -68,13 +68,21 @@ def test_only_finished_arms_have_a_final_accuracy_on_all_test_images(index: Path
         # A node's accuracy times the stated number of images must be an integer.
         correct = [float(row[name]) * int(row["samples"]) for row in rows for name in ("worst", "best")]
         assert correct == pytest.approx([round(count) for count in correct], abs=1e-6)
-    figure = runpy.run_path(str(CURVES / "draw.py"))["draw_experiment"](index.parent)
-    assert len(figure.legends[0].get_texts()) == len(sources)
 
 
-def test_table_of_the_five_algorithms_matches_their_curves() -> None:
+def test_every_stored_curve_is_drawn() -> None:
+    draw_experiment = runpy.run_path(str(CURVES / "draw.py"))["draw_experiment"]
+    figures = [draw_experiment(index.parent) for index in CURVES.glob("*/sources.json")]
+    drawn = [list(line.get_ydata()) for figure in figures for line in figure.axes[0].lines]
+    for file in CURVES.glob("*/*.csv"):
+        stored = [100 * float(row["node_avg"]) for row in read_rows(file) if row["final"] == "False"]
+        assert pytest.approx(stored) in drawn, file
+
+
+@pytest.mark.parametrize("experiment", ["five-algorithms", "five-algorithms-controls"])
+def test_table_of_the_five_algorithms_matches_their_curves(experiment: str) -> None:
     page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
-    folder = CURVES / "five-algorithms"
+    folder = CURVES / experiment
     for arm, source in json.loads((folder / "sources.json").read_text(encoding="utf-8")).items():
         rows = read_rows(folder / source["file"])
         ranges = [
