@@ -44,8 +44,8 @@ class Problem(NamedTuple):
     batch: int
 
     def network(self) -> Module:
-        """Return a torch module that holds the initial model."""
-        return TASK.module(TASK.initial(self.model))
+        """Return a torch module that holds the initial model, in PyTorch's default memory layout."""
+        return TASK.module(TASK.initial(self.model)).to(memory_format=torch.contiguous_format)
 
 
 def load_split(split: str) -> tuple[Tensor, Tensor]:

@@ -104,6 +104,7 @@ def main() -> None:
             logs = [round_events(folder, i) for i in range(n)]
             return logs, workers_cpu_s() - before_s, timekeeper_cpu_s(folder)
 
+        train(1)  # Only the first job compiles the step, so that cost must not count as a fixed cost.
         _, fixed_cpu_s, fixed_timekeeper_s = train(WARM_ROUNDS)  # fork, setup, evaluations, page faults
         before, before_cpu_ms = measure_baseline(options.baseline_s)
         for _ in range(options.repeats):
