@@ -89,6 +89,7 @@ def enlarge(small: Path, large: Path, nodes: int) -> None:
     (job / "metrics.jsonl").write_text(format_lines(averages))
     logs = [format_lines(read_events(job / f"nodes/{node:03d}.jsonl")) for node in range(SMALL)]
     header, *events, end = read_events(job / "network.jsonl")
+    header["compute_s"] = [header["compute_s"][node % SMALL] for node in range(nodes)]
     transfers = [event for event in events if event["event"] == "transfer"]
     events = [event for event in events if event["event"] != "transfer"]
     if nodes > MAX_TRACED_NODES:
