@@ -105,8 +105,8 @@ def task(
             are drawn again for every seed.
         train: the training data. It can be a pair ``(inputs, targets)`` of numpy arrays, tensors or lists
             with one entry per sample, a torch dataset of ``(input, target)`` pairs, or a Hugging Face dataset
-            together with ``columns``. The whole dataset is read once. If the dataset draws random numbers,
-            its samples are read again for every batch.
+            together with ``columns``. The whole dataset is read into memory once. If the dataset draws random
+            numbers, its samples are read again for every batch.
         test: the test data, in any of the forms that ``train`` accepts.
         loss: a function that takes the module's outputs and the targets and returns the mean loss of the
             batch.
