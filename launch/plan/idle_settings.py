@@ -36,15 +36,16 @@ RULES = (
          lambda job: job.arm.network.name == "aws10" and job.arm.nodes <= 10 and not job.world.server),
     Rule("network", "contention", "the nodes' download bandwidth is unlimited",
          lambda job: _has_plain_links(job) and np.isinf(job.world.network.downlink_bps).all()),
-    Rule("network", "loss tcp_window_bytes sharing_tolerance concurrency incoming abort_on_flush",
-         "transfers take no time on the ideal network",
+    Rule("network", "loss tcp_window_bytes sharing_tolerance", "transfers take no time on the ideal network",
+         lambda job: job.arm.network.name == "ideal" and not _limits_speed(job)),
+    Rule("network", "concurrency incoming abort_on_flush", "transfers take no time on the ideal network",
          lambda job: job.arm.network.name == "ideal" and not _has_delays(job)),
     Rule("network", "abort_on_flush", "a synchronous algorithm never flushes its send queue",
          lambda job: job.world.synchronous and not registry.custom_module_name(job.arm.algorithm.name)),
     Rule("timeline", "returns_with", "no node goes offline",
          lambda job: not any(each.away for each in job.arm.timeline)),
     Rule("timeline", "latency_factor", "the network has no latency",
-         lambda job: _has_plain_links(job) and not _has_latency(job)),
+         lambda job: _has_plain_latencies(job) and not _has_latency(job)),
     Rule("compute", "slow_factor slow_which", "compute.slow_nodes is 0",
          lambda job: not job.arm.compute.slow_nodes),
     Rule("compute", "slow_nodes slow_which", "compute.slow_factor is 1",
@@ -122,11 +123,16 @@ def _read_changed_keys(arm: Arm, table: str) -> dict[str, Any]:
 
 def _has_plain_links(job: JobSpec) -> bool:
     """Return whether no file, timeline entry, radio or server sets a bandwidth or latency of its own."""
+    return _has_plain_latencies(job) and not any(each.rate_mbps for each in job.arm.timeline)
+
+
+def _has_plain_latencies(job: JobSpec) -> bool:
+    """Return whether no file, timeline entry, radio or server can set a latency of its own."""
     arm = job.arm
     return (
         arm.network.name in ("ideal", "star", "aws10")
         and arm.mobility is None
-        and not any(each.path or each.rate_mbps or each.latency_ms for each in arm.timeline)
+        and not any(each.path or each.latency_ms for each in arm.timeline)
         and not any(value for key, value in arm.algorithm.settings.items() if key.startswith("server_"))
         and (job.world.server is None or arm.network.name != "aws10")
     )
@@ -136,5 +142,12 @@ def _has_latency(job: JobSpec) -> bool:
     return bool(without_repeats(job.world.network.latency_ns).any())
 
 
+def _limits_speed(job: JobSpec) -> bool:
+    """Return whether a bandwidth or a round-trip time can slow down a transfer on the ideal network."""
+    settings = job.world.network.settings
+    jitter_slows_tcp = settings.jitter_ms > 0 and (settings.tcp or settings.loss > 0)
+    return not _has_plain_links(job) or _has_latency(job) or jitter_slows_tcp
+
+
 def _has_delays(job: JobSpec) -> bool:
-    return not _has_plain_links(job) or _has_latency(job) or job.world.network.settings.overhead_ms > 0
+    return _limits_speed(job) or job.world.network.settings.overhead_ms > 0
