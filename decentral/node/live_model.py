@@ -205,6 +205,13 @@ class LiveModel(Stateful):
         self._before = None  # Free the old copy first.
         self._before = self.save_whole(), self.averaged, self.trained, self.after_training
 
+    def would_undo_evaluated_model(self) -> bool:
+        """Return whether ``undo_round`` would change ``for_evaluation``."""
+        if self._before is None:
+            return False
+        whole, averaged, _, _ = self._before
+        return not have_equal_bits(self.for_evaluation, whole if averaged is None else averaged)
+
     def undo_round(self) -> None:
         """Restore the model that ``begin_round`` saved, if there is one."""
         if self._before is not None:

@@ -113,7 +113,9 @@ class Rejoiner:
             from_ns, until_ns, returns_with = absence
             if self._communicator.stopped:
                 raise TimeIsUp
-            if until_ns >= self._limit_ns:
+            # A node that keeps its model can average while it is offline, whatever the time limit is.
+            can_continue = not steps and returns_with == "own" and until_ns < INFINITE_NS
+            if until_ns >= self._limit_ns and not can_continue:
                 self._idle_until_offline(from_ns, until_ns)
                 raise TimeIsUp
             if returns_with != "own":
@@ -140,8 +142,8 @@ class Rejoiner:
         averagings = self._model.averagings
         with self._evaluator.hide_averagings(until_ns=self._limit_ns):
             self._idle_until(end_ns)
-        has_new_model = self._model.averagings != averagings and self._model.after_training is None
-        if has_new_model and self._requests.rule is None:
+        has_new_model = self._model.averagings != averagings or self._model.would_undo_evaluated_model()
+        if has_new_model and self._model.after_training is None and self._requests.rule is None:
             # Such a node gets its final evaluation when it stops, and the curves continue with that model.
             self._idle_until(self._limit_ns)
 

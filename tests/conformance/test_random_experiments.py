@@ -59,6 +59,10 @@ def run_keys(keys: Keys, folder: Path, executor: Executor | None = None) -> Even
     return read_events(folder)
 
 
+def list_node_ends(events: Events) -> Events:
+    return [event for event in events if event.get("event") == "end" and "node" in event]
+
+
 def test_every_key_is_generated_or_excused() -> None:
     """The settings of datasets are left to the tests of each task."""
     kinds = [kind for kind in COMPONENT_KEYS if kind not in ("task", "mix")]
@@ -202,7 +206,7 @@ def assert_same_history(shorter: Events, longer: Events, before_s: float) -> Non
     assert [attack for attack in attacks if attack not in all_attacks] == []
 
 
-@pytest.mark.parametrize("seed", list_seeds(27, 540, also=(210, 216, 453, 459, 483)))
+@pytest.mark.parametrize("seed", list_seeds(27, 540, also=(90, 210, 216, 306, 453, 459, 483)))
 def test_a_later_limit_keeps_the_history(seed: int, tmp_path: Path) -> None:
     keys = generate(seed) | {"run.merge_at_end": False}
     if "run.time_limit_s" in keys:
@@ -210,7 +214,10 @@ def test_a_later_limit_keeps_the_history(seed: int, tmp_path: Path) -> None:
         for limit_s in (keys["run.time_limit_s"], random.Random(seed).choice([1.01, 1.25, 2.1, 4.1])):
             if build(limited := keys | {"run.time_limit_s": limit_s}):
                 shorter = run_keys(limited, tmp_path / str(limit_s))
-                assert_same_history(shorter, longer, limit_s)
+                before_s = limit_s
+                if "run.max_rounds" in keys:  # The curves end early if only offline nodes have rounds left.
+                    before_s = min(limit_s, max(end["time_s"] for end in list_node_ends(shorter)))
+                assert_same_history(shorter, longer, before_s)
     if rounds := keys.get("run.max_rounds"):
         shorter = run_keys(keys, tmp_path / "fewer")
         longer = run_keys(keys | {"run.max_rounds": rounds + 3}, tmp_path / "more")
@@ -240,6 +247,26 @@ def test_an_exchange_just_before_churn_does_not_depend_on_the_limit(
     assert_same_history(shorter, longer, 3.1)
 
 
+@pytest.mark.parametrize("algorithm", ["epidemic_timeout", "dpsgd"])
+@pytest.mark.parametrize("returns_with", ["own", "fresh", "neighbor"])
+def test_a_wait_that_ends_offline_does_not_depend_on_the_limit(
+    algorithm: str, returns_with: str, tmp_path: Path
+) -> None:
+    """Node 1 trains until 1 s and waits until 1.5 s. It is offline from 1.2 s to 4 s."""
+    keys: Keys = {"algorithm.name": algorithm, "nodes": 4, "topology.name": "ring"}
+    keys |= {"algorithm.timeout_s": 0.5} if algorithm == "epidemic_timeout" else {}
+    keys |= {"data.name": "quadratic", "data.d": 64, "data.rows": 128, "network.name": "star"}
+    keys |= {"network.latency_ms": 250.0}  # A message crosses two links.
+    keys |= {"train.lr": 0.02, "train.batch": 7, "train.local_steps": 3, "run.test_after": 1}
+    keys |= {"timeline.away": True, "timeline.nodes": [1], "timeline.returns_with": returns_with}
+    keys |= {"timeline.from_s": 1.2, "timeline.until_s": 4.0}
+    shorter = run_keys(keys | {"run.time_limit_s": 3.1}, tmp_path / "shorter")
+    longer = run_keys(keys | {"run.time_limit_s": 6.0}, tmp_path / "longer")
+    ends_s = [event["time_s"] for event in read_history(shorter, 3.1).get(("001.jsonl", "round"), [])]
+    assert ends_s == pytest.approx([1.5] if returns_with == "own" else [], abs=1e-3)
+    assert_same_history(shorter, longer, 3.1)
+
+
 MAY_CHANGE_NOTHING = {
     "acts only when a bound is reached": "run.max_rounds run.time_limit_s algorithm.request_timeout_s "
     "algorithm.deadline_s algorithm.limit network.min_mbps network.tcp_window_bytes",
@@ -247,7 +274,8 @@ MAY_CHANGE_NOTHING = {
     "network.concurrency network.contention network.incoming network.sharing_tolerance",
     "may choose the same nodes": "network.which compute.slow_which algorithm.roles topology.roles",
     "may give the same small graph": "topology.rows topology.columns topology.dynamic topology.per_fragment",
-    "acts only every few rounds": "algorithm.beta privacy.measures privacy.samples",
+    "acts only every few rounds": "algorithm.beta privacy.every privacy.measures privacy.samples",
+    "acts only at the end of an epoch": "train.drop_last",
     "may delay no message past the moment of its use": "network.jitter_ms",
     "may only change the speed": "train.compile",
     "cannot be removed if it is inherited with `like`": "compute.recipients",
@@ -255,7 +283,7 @@ MAY_CHANGE_NOTHING = {
 """The keys whose effect depends on the course of the job, so that no note can be expected, by reason."""
 
 
-@pytest.mark.parametrize("seed", list_seeds(6, 162))
+@pytest.mark.parametrize("seed", list_seeds(6, 162, also=(10, 145, 157)))
 def test_a_key_has_an_effect_or_gets_a_note(seed: int, tmp_path: Path) -> None:
     """Each key is reset to its default in turn. A key with a note must not change anything."""
     keys = generate(seed)
@@ -276,6 +304,8 @@ def test_a_key_has_an_effect_or_gets_a_note(seed: int, tmp_path: Path) -> None:
             unchanged.add(key)
     assert noted <= unchanged, f"false notes for {noted - unchanged}: {keys}"
     silent = unchanged - noted - find_masked_keys(keys) - set(" ".join(MAY_CHANGE_NOTHING.values()).split())
+    if not all(end["sent"] for end in list_node_ends(expected)):  # These keys act on completed transfers.
+        silent -= {"adversaries.scale", "network.message_loss", "network.overhead_ms"}
     assert not silent, f"no effect and no note for {silent}: {keys}"
 
 
@@ -294,6 +324,8 @@ def find_masked_keys(keys: Keys) -> set[str]:
         prefixes += ["network.latency", "algorithm.server_latency_ms"]
     if "timeline.rate_mbps" in keys:
         prefixes += ["network.fast_mbps", "network.straggler", "network.sd_mbps", "network.mode"]
+    if "network.min_mbps" in keys:  # The stragglers may all have this bandwidth.
+        prefixes += ["network.straggler_factor", "network.sd_mbps"]
     if "algorithm.server_latency_ms" in keys:
         prefixes.append("network.latency")
     if keys["network.name"] == "ideal":  # Extra bytes take no time.
