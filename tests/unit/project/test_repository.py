@@ -188,6 +188,8 @@ def test_leaks_fail_their_test(tmp_path: Path) -> None:
         "-p",
         "no:cacheprovider",
         "-rA",
+        # Otherwise, pytest would delete the folders of earlier test runs, which can take minutes.
+        f"--basetemp={tmp_path / 'temporary'}",
         "--rootdir",
         str(tmp_path),
     ]
