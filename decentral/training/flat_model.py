@@ -207,7 +207,7 @@ class FlatModel:
         own_vector = self._x
         own_slots = self._slots
         # The user's code may keep a view of a weight from its first steps on. That view would not move.
-        may_move = self._has_trained and _count_views(own_vector) <= self._own_view_count
+        may_move = self._has_trained and not self._may_have_new_views()
         if self.device == "cpu" and may_move:
             self._x = torch.from_numpy(x)
             self._slots = [*map(_Slot.move_to, own_slots, tensor_views(self._x, self.shapes))]
@@ -220,6 +220,11 @@ class FlatModel:
             self._x = own_vector
             self._slots = own_slots
             self._rebind()
+
+    def _may_have_new_views(self) -> bool:
+        """Return whether other code may have kept a view of the module's parameter vector."""
+        count = _count_views(self._x)
+        return count is None or self._own_view_count is None or count > self._own_view_count
 
     def _collect_tensors(self) -> None:
         """Copy the tensors that have their own memory into the vector on the module's device."""
@@ -359,10 +364,12 @@ def describe_change(variable: Variable) -> str:
     return f"{problem}; {USE_A_BUFFER}, or remove it if it only serves logging"
 
 
-def _count_views(tensor: torch.Tensor) -> int:
-    """Return the number of references to the memory of ``tensor``."""
+def _count_views(tensor: torch.Tensor) -> int | None:
+    """Return the number of references to the memory of ``tensor``, or None if torch cannot count them."""
     import torch
 
+    if not hasattr(torch._C, "_storage_Use_Count"):  # The CPU build of torch 2.3 lacks this function.
+        return None
     storage = tensor.untyped_storage()
     return torch._C._storage_Use_Count(storage._cdata)
 

@@ -78,6 +78,7 @@ def test_a_flat_model_is_loaded_without_changing_the_memory_format() -> None:
     assert parameters["4.bias"].tolist() == list(range(SIZE - 5, SIZE))
 
 
+@pytest.mark.skipif(not hasattr(torch._C, "_storage_Use_Count"), reason="this torch cannot count views")
 def test_weights_are_trained_in_the_memory_of_the_node() -> None:
     model = FlatModel(network, SHAPES)
     x = aligned_zeros(SIZE)
@@ -91,7 +92,12 @@ def test_weights_are_trained_in_the_memory_of_the_node() -> None:
     assert (x == 3).all()
 
 
-def test_a_kept_view_of_a_weight_shows_the_model_of_each_node() -> None:
+@pytest.mark.parametrize("counts_views", [True, False])
+def test_a_kept_view_of_a_weight_shows_the_model_of_each_node(
+    counts_views: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not counts_views:
+        monkeypatch.delattr(torch._C, "_storage_Use_Count", raising=False)
     model = FlatModel(network, SHAPES)
     with model.updating(aligned_zeros(SIZE)):
         view = model.parameters[-1][:2]
