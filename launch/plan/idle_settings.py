@@ -127,7 +127,7 @@ def _has_plain_links(job: JobSpec) -> bool:
 
 
 def _has_plain_latencies(job: JobSpec) -> bool:
-    """Return whether no file, timeline entry, radio or server can set a latency of its own."""
+    """Return whether no file, timeline entry, radio or server can set a custom latency."""
     arm = job.arm
     return (
         arm.network.name in ("ideal", "star", "aws10")
