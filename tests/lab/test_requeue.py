@@ -7,6 +7,7 @@ import re
 import secrets
 import shlex
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -82,6 +83,7 @@ class Submitter:
             "no requeue", lambda: self.call("squeue", "-hj", job, "-o", "%T") in ("PENDING", ""), TIMEOUT_S
         )
         assert "is requeued" in self.log, self.log
+        time.sleep(2)  # Slurm rejects a job that starts in the second in which its credential was revoked.
         self.call("scontrol", "update", f"JobId={job}", "StartTime=now")
 
     def wait_until_queue_is_empty(self) -> None:
