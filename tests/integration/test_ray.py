@@ -215,6 +215,6 @@ def test_jobs_of_a_lost_ray_node_move_to_other_hosts(raylets: dict[str, int], tm
         wait_for("nothing runs there", lambda: has_active_job(run, *victims), START_TIMEOUT_S)
         kill_last_ray_node(raylets)
         assert run.wait_for_exit(200) == 0, run.output
-        assert "will continue on another host" in run.output
+        assert "the job will be restarted" in run.output
         assert summarize_run(run) == summarize_run(inline_run)
     clean_up_after_killed_agent()

@@ -81,7 +81,7 @@ def test_suspended_launcher_says_so_and_resumes_with_the_same_results(
     assert reported is not None, output
     assert away_s - 1 <= int(reported[1]) <= away_s + 4
     assert f"resume '{long_run.run}' --hosts {hosts}" in output
-    assert not re.search(r"\b(failed|lost|exited)\b|another host", output), output
+    assert not re.search(r"\b(failed|lost|exited)\b|will be restarted", output), output
     jobs = read_status(long_run.run).jobs
     # Each host has room for one whole job, whereas all three divided jobs run at the same time.
     states = {"interrupted", "waiting"} if "runs" in layout else {"interrupted"}

@@ -73,7 +73,7 @@ def test_jobs_of_a_lost_slurm_node_move_to_other_hosts(slurm3: Slurm, tmp_path: 
         wait_for("nothing runs on h3", lambda: has_active_job(run, "h3"), START_TIMEOUT_S)
         slurm3.lab.power_cut(3)
         assert run.wait_for_exit(300) == 0, run.output
-        assert "will continue on another host" in run.output
+        assert "the job will be restarted" in run.output
         assert summarize_run(run) == summarize_run(inline_run)
 
 

@@ -37,6 +37,6 @@ def test_power_cut_during_a_sweep_does_not_change_results(
         wait_for("nothing runs on h2", lambda: has_active_job(run, "h2"), START_TIMEOUT_S)
         lab3.power_cut(2)
         assert run.wait_for_exit(300) == 0, run.output
-        assert "will continue on another host" in run.output
+        assert "the job will be restarted" in run.output
         assert "Traceback" not in run.output
         assert summarize_run(run) == expected
