@@ -88,10 +88,9 @@ PADDED = task(
     train=(TOKENS, Y[:48]),
     test=(TOKENS, Y[:48]),
 )
-BACKBONE = nn.Linear(8, 8, bias=False).requires_grad_(False)
+BACKBONE = nn.utils.skip_init(nn.Linear, 8, 8, bias=False).requires_grad_(False)
 BACKBONE.weight.copy_(torch.from_numpy(X[:8]))
 SHARED_BACKBONE = task(model=lambda: nn.Sequential(BACKBONE, nn.Tanh(), nn.Linear(8, 2)), **DATA)
 WIDE = task(model=wide, train=(X, Y), test=(X[:1024], Y[:1024]))
 SQUARE = task(model=lambda: nn.Sequential(nn.Linear(8, 500), nn.Linear(500, 500), nn.Linear(500, 2)), **DATA)
 WAITING = task(model=batch_norm, prepare=wait_on_gpu, **DATA)
-UNSEEDED = task(model=small, train=(np.random.default_rng().permutation(X[:48]), Y[:48]), test=DATA["test"])

@@ -108,8 +108,18 @@ def test_lack_of_memory_names_the_key_to_change(machine: Machine) -> None:
         assert job["arm"] in job["cause"].partition(";")[2].partition(",")[0]
 
 
+UNSEEDED = """
+import numpy as np
+from decentral import task
+from gpu_tasks import DATA, X, Y, small
+
+TASK = task(model=small, train=(np.random.default_rng().permutation(X[:48]), Y[:48]), test=DATA["test"])
+"""
+
+
 def test_data_that_differs_between_processes_is_refused(machine: Machine) -> None:
-    machine.write({"unseeded": {"data.name": "gpu_tasks:UNSEEDED", "train.device": "cuda:0"}})
+    (machine.folder / "unseeded.py").write_text(UNSEEDED)
+    machine.write({"unseeded": {"data.name": "unseeded:TASK", "train.device": "cuda:0"}})
     assert "seed the random numbers that create its data" in machine.fail("processes")
 
 

@@ -139,7 +139,9 @@ def bag_of_words() -> nn.Module:
     return nn.Sequential(nn.Embedding(VOCABULARY, 2), nn.Flatten(), nn.Linear(10, 3))
 
 
-_SHARED = Mlp()
+# If an import uses torch's generator, a run checks the data of each task in a new process, which is slow.
+with torch.random.fork_rng(devices=[]):
+    _SHARED = Mlp()
 
 REFUSED = {
     "step_counter": _refuse(r"model\.steps .*buffer", partial(Stateful, warm_up, steps=0)),
