@@ -238,7 +238,7 @@ def inline_results(folder: Path, experiment: str) -> Results:
 def summarize_run(run: Run) -> dict[str, Any]:
     """Return a run's logs, models, status and report summary in a form that can be compared.
 
-    Details that depend on placement or on wall-clock time are left out.
+    The list of restarts, and details that depend on placement or on wall-clock time, are left out.
     """
     folder = run.run_folder
     jobs = {f"{job['arm']} {job['seed']}": job for job in run.manifest["jobs"]}
@@ -247,6 +247,7 @@ def summarize_run(run: Run) -> dict[str, Any]:
         name: read_reproducible_output(JobFolder(folder / job["folder"])) for name, job in jobs.items()
     }
     found["states"] = {name: job["state"] for name, job in jobs.items()}
+    status = re.sub(r"(?m)^  restart .*\n", "", status)
     found["status"] = re.sub(r" at \S+", "", status)
     if (folder / "report.html").exists():
         rows = csv.DictReader((folder / "summary.csv").read_text(encoding="utf-8").splitlines())
