@@ -39,6 +39,20 @@ check_types_and_docs() {
 }
 
 parallel=(-n logical --maxprocesses 8 --dist worksteal)
+
+# The tests on emulated hosts spend much of their time waiting, so the other tests run at the same time.
+# The pipe holds back their output. A background job would ignore Ctrl-C, and so would the runs that it starts.
+check_beside_lab() {
+    local pytest=$bootstrap_venv/bin/pytest
+    printf '== pytest without the tests marked alone\n'
+    "$pytest" -m "lab and not alone" "$@" 2>&1 | {
+        code=0
+        "$pytest" -m "not (alone or lab)" "$@" "${parallel[@]}" </dev/null || code=$?
+        cat
+        exit "$code"
+    } || failed+=("pytest without the tests marked alone")
+}
+
 case "$*" in
     "")
         lint
@@ -52,8 +66,8 @@ case "$*" in
     --full)
         lint
         check_types_and_docs
-        check pytest -m "not (alone or lab)" --hypothesis-profile full "${parallel[@]}"
-        check pytest -m "alone or lab" --hypothesis-profile full
+        check_beside_lab --hypothesis-profile full
+        check pytest -m alone --hypothesis-profile full
         ;;
     *)
         lint

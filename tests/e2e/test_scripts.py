@@ -68,7 +68,7 @@ esac
 TOOL = r"""#!/usr/bin/env bash
 name=${0##*/}
 echo "$name in $PWD, safe path ${PYTHONSAFEPATH:-}:$(printf ' <%s>' "$@")"
-[[ ${FAILS:-} != "$name" ]]
+[[ ${FAILS:-} != "$name" && ${FAILS:-} != "$name $1 $2" ]]
 """
 
 
@@ -342,7 +342,11 @@ LINTERS = ("ruff", "ruff", "lint-imports")
                 ": <-m> <(alone or lab) and not exhaustive>",
             ],
         ),
-        (("--full",), (*LINTERS, "mypy", "mkdocs"), [": <-m> <not (alone or lab)>", ": <-m> <alone or lab>"]),
+        (
+            ("--full",),
+            (*LINTERS, "mypy", "mkdocs"),
+            [": <-m> <not (alone or lab)>", ": <-m> <lab and not alone>", ": <-m> <alone>"],
+        ),
         (("-k", "a name"), LINTERS, ["<-k> <a name>"]),
     ],
 )
@@ -363,6 +367,14 @@ def test_checks_come_before_tests(
     assert all(fragment in line for fragment, line in zip(pytest_calls, lines[len(checks) :], strict=True))
     assert checkout.pop_calls() == ["pip .[dev]"]
     assert checkout.run(CHECK, *arguments)[0] == 0
+
+
+@pytest.mark.parametrize("markers", ["not (alone or lab)", "lab and not alone", "alone"])
+def test_each_part_of_the_full_tests_can_fail_the_script(checkout: Checkout, markers: str) -> None:
+    code, output, _ = checkout.run(CHECK, "--full", FAILS=f"pytest -m {markers}")
+    assert code == 1
+    assert output.count("== failed: pytest") == 1
+    assert output.count("pytest in ") == 3
 
 
 @pytest.mark.linux
