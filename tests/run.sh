@@ -41,7 +41,8 @@ check_types_and_docs() {
 parallel=(-n logical --maxprocesses 8 --dist worksteal)
 
 # The tests on emulated hosts spend much of their time waiting, so the other tests run at the same time.
-# The pipe holds back their output. A background job would ignore Ctrl-C, and so would the runs that it starts.
+# The pipe delays the output of the lab tests until the other tests have ended.
+# A background job is not an option, because it would ignore Ctrl-C, and so would the runs that it starts.
 check_beside_lab() {
     local pytest=$bootstrap_venv/bin/pytest
     printf '== pytest without the tests marked alone\n'
