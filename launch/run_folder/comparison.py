@@ -174,16 +174,24 @@ def _measure(one: object, other: object) -> float:
 
 
 def _read_events(log: Path) -> dict[str, list[Event]]:
-    """Return the events of ``log`` by kind, in a reproducible order and without wall-clock fields."""
+    """Return the events of ``log`` by kind, in a reproducible order and with only their results."""
     events = defaultdict(list)
     for line in log.read_bytes().splitlines() if log.exists() else ():
         try:
             event = json.loads(line)
         except ValueError:  # a lost node may leave half a line; other damage was excluded before
             continue
-        ignored = _WALL_CLOCK_FIELDS | _PROCESS_FIELDS if event["event"] == "header" else _WALL_CLOCK_FIELDS
-        events[event["event"]].append({key: value for key, value in event.items() if key not in ignored})
+        kind = event["event"]
+        events[kind].append({key: value for key, value in event.items() if _is_result(kind, key)})
     if log.name == "metrics.jsonl":  # The observer logs in the order in which models reach it.
         for group in events.values():
             group.sort(key=lambda event: [event.get(key) or 0 for key in _EVALUATION_ORDER])
     return dict(events)
+
+
+def _is_result(kind: str, field: str) -> bool:
+    """Return whether a repetition must reproduce ``field`` in an event of this ``kind``."""
+    if kind == "header" and field in _PROCESS_FIELDS:
+        return False
+    # Refused traffic depends on the real network. For example, an outage can interrupt a handshake.
+    return field not in _WALL_CLOCK_FIELDS and not field.startswith("refused_")

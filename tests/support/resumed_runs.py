@@ -24,10 +24,14 @@ from tests.support.asynchronous_arms import assert_messages_conserved
 from tests.support.harness import SilentDisplay, events
 from tests.support.scripted_nodes import RandomOrderScheduler
 
-WALL_CLOCK_FIELDS = ("wall_s", "run", "host", "pid", "start_unix_s", "cpu_s", "core", "total_meta")
+WALL_CLOCK_FIELDS = (
+    *("wall_s", "run", "host", "pid", "start_unix_s", "cpu_s", "core"),
+    *("total_meta", "refused_unauthenticated"),
+)
 """Log fields that depend on wall-clock time or on the process.
 
-This includes ``total_meta``, which depends on how payloads happen to be batched.
+This includes ``total_meta``, which depends on how payloads happen to be batched, and
+``refused_unauthenticated``, which also counts the handshakes that an outage interrupts.
 """
 
 

@@ -39,6 +39,18 @@ def test_wall_clock_fields_and_the_name_of_a_reused_arm_are_ignored(tmp_path: Pa
     assert compare(tmp_path) == JobComparison("A seed 1", "identical")
 
 
+@pytest.mark.parametrize("side", ["old", "new"])
+@pytest.mark.parametrize("field", ["refused_unauthenticated", "refused_key", "refused_malformed"])
+def test_refused_traffic_is_not_a_difference(tmp_path: Path, side: str, field: str) -> None:
+    """An outage can interrupt a handshake, and a port scan can reach a node, without changing any result."""
+    write_run(tmp_path / "old")
+    write_run(tmp_path / "new")
+    log = tmp_path / side / "job" / "metrics.jsonl"
+    log.write_text(log.read_text().replace('"reason": "done"', f'"reason": "done", "{field}": 2'))
+    assert field in log.read_text()
+    assert compare(tmp_path) == JobComparison("A seed 1", "identical")
+
+
 @pytest.mark.parametrize(("clock", "verdict"), [("virtual", "different"), ("wall", "not comparable")])
 def test_different_logs_count_only_in_emulated_time(tmp_path: Path, clock: str, verdict: str) -> None:
     write_run(tmp_path / "old", {"event": "round", "train_loss": 1.0}, clock=clock)
