@@ -23,7 +23,8 @@ from tests.lab.requirements import find_unmet_requirement
 from tests.lab.view import ROOT, hidden_folders, locate_on_disk, python_folders
 from tests.support.waiting import wait_for
 
-SHUTDOWN_TIMEOUT_S = 20.0
+SHUTDOWN_TIMEOUT_S = 180.0
+"""Deleting the disks of ten hosts can take much longer on a busy machine than on an idle one."""
 RUNNING_LABS: dict[str, Lab] = {}
 """The running labs of this process, by name."""
 
@@ -72,7 +73,7 @@ class Lab:
         RUNNING_LABS.pop(self.name, None)
         self.hosts.clear()
         self._keeper_pipe.close()
-        wait_for("the lab goes on", lambda: not self.folder.exists(), SHUTDOWN_TIMEOUT_S)
+        wait_for("the lab's folder is removed", lambda: not self.folder.exists(), SHUTDOWN_TIMEOUT_S)
 
     def __enter__(self) -> Lab:
         return self.up()
