@@ -173,7 +173,8 @@ import decentral as dc
 
 settings = {"nodes": 2, "algorithm": {"name": "divshare", "recipients": 1}, "data": {"name": "adapted:TASK"}}
 rounds = {"evaluate": {"samples": 20}, "run": {"max_rounds": 3, "test_after": 3}}
-run = dc.run({"name": "adapted", **settings, "train": dict(TRAIN), **rounds}, executor="inline", report=False)
+experiment = {"name": "adapted", **settings, "train": dict(TRAIN), **rounds}
+run = dc.run(experiment, executor="inline", report=False, out="runs")
 assert run.summary["node_avg"].min() > 0.2, run
 vector = run.models("divshare", seed=1)[0]
 assert len(vector) == 155_146
