@@ -174,7 +174,7 @@ def _measure(one: object, other: object) -> float:
 
 
 def _read_events(log: Path) -> dict[str, list[Event]]:
-    """Return the events of ``log`` by kind, in a reproducible order and with only their results."""
+    """Return the events of ``log`` by kind, in a reproducible order and with only the reproducible fields."""
     events = defaultdict(list)
     for line in log.read_bytes().splitlines() if log.exists() else ():
         try:
@@ -182,14 +182,14 @@ def _read_events(log: Path) -> dict[str, list[Event]]:
         except ValueError:  # a lost node may leave half a line; other damage was excluded before
             continue
         kind = event["event"]
-        events[kind].append({key: value for key, value in event.items() if _is_result(kind, key)})
+        events[kind].append({key: value for key, value in event.items() if _is_reproducible(kind, key)})
     if log.name == "metrics.jsonl":  # The observer logs in the order in which models reach it.
         for group in events.values():
             group.sort(key=lambda event: [event.get(key) or 0 for key in _EVALUATION_ORDER])
     return dict(events)
 
 
-def _is_result(kind: str, field: str) -> bool:
+def _is_reproducible(kind: str, field: str) -> bool:
     """Return whether a repetition must reproduce ``field`` in an event of this ``kind``."""
     if kind == "header" and field in _PROCESS_FIELDS:
         return False
