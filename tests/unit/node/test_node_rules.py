@@ -378,6 +378,42 @@ def test_answer_is_discarded_after_the_timeout(timeout_s, model):
     assert (node.traffic.aggregated, node.traffic.discarded) == ((1, 0) if model else (0, 1))
 
 
+@pytest.mark.parametrize(("steps", "model"), [(50, 500 + 50), (52, (26 + 1000) / 2 + 26)])
+def test_request_during_training_sees_the_finished_blocks_of_at_most_50_steps(steps, model):
+    """The request arrives at 70, in the second half of the training."""
+
+    def serve_and_train(node):
+        node.serve(pair_average)
+        for _ in node.rounds():
+            node.train(steps=steps)
+
+    def ask_later(node):
+        for _ in node.rounds():
+            node.wait(60e-9)
+            node.ask(0)
+            node.wait(60e-9)
+
+    node, _ = play(serve_and_train, ask_later, local_steps=steps, max_rounds=1)
+    assert node.x.item() == model
+
+
+def test_exchanges_of_one_round_get_their_messages_in_the_order_of_sending():
+    received = []
+
+    def send_twice(node):
+        for t in node.rounds():
+            node.send([(0, node.control_message(t, [value])) for value in (7, 8)])
+
+    def receive_twice(node):
+        for t in node.rounds():
+            node.train(steps=1)
+            for _ in range(2):
+                received.append([each.values.item() for each in node.receive(t, [(1, 0)])])
+
+    play(receive_twice, send_twice, synchronous=True, max_rounds=1)
+    assert received == [[7], [8]]
+
+
 @pytest.mark.parametrize(
     ("steps", "parts", "expected"), [(7, 3, [2, 2, 3]), (6, 3, [2, 2, 2]), (2, 4, [1, 1]), (5, 1, [5])]
 )
