@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+import venv
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -34,8 +35,15 @@ os.environ["DECENTRAL_SIMULATED_MACOS"] = "off"  # hosts run Linux, even if the 
 login = [". ./login\\n"] * os.path.exists("login")
 os.execv("/bin/sh", ["sh", "-c", " ".join([*login, *words[1:]])])
 """
-BARE_PYTHON = os.path.realpath(sys.executable)
-"""The base interpreter of the current virtual environment. It has no packages installed."""
+
+
+def create_bare_python(folder: Path) -> str:
+    """Create a virtual environment without packages in ``folder``, and return its interpreter.
+
+    The base interpreter is no substitute, because it can have packages, as conda's often does.
+    """
+    venv.create(folder, symlinks=True)
+    return str(folder / "bin" / "python")
 
 
 @pytest.fixture
@@ -66,6 +74,7 @@ class Lab:
         self.path = path
         self.checkout = checkout
         path.mkdir(0o755, exist_ok=True)
+        self.bare_python = create_bare_python(path / "bare-python")
         program = path / "ssh.py"
         program.write_text(SSH)
         monkeypatch.setenv("DECENTRAL_SSH", f"{sys.executable} -I -S '{program}' '{path}'")
@@ -77,7 +86,7 @@ class Lab:
         if hidden:
             monkeypatch.setattr(
                 "decentral.launch.hosts.hosts.HostKind.python_candidates",
-                lambda kind, host: [host.python or BARE_PYTHON],
+                lambda kind, host: [host.python or self.bare_python],
             )
             question = Software.look_request
 

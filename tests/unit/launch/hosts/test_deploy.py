@@ -22,7 +22,7 @@ from decentral.launch.hosts.hosts import Host, Hosts, Ssh
 from decentral.launch.hosts.remote import AGENT
 from decentral.launch.hosts.software import CHECK, LAUNCHER_ONLY, Software
 from decentral.probe import find_permission_problem
-from tests.support.folder_hosts import BARE_PYTHON, Lab, checkout, lab
+from tests.support.folder_hosts import Lab, checkout, lab
 from tests.support.harness import make_algorithm_arm, run
 from tests.support.paths import ROOT
 
@@ -123,14 +123,9 @@ def test_concurrent_deployments_to_a_shared_home_succeed(lab: Lab) -> None:
 
 
 @pytest.mark.slow
-def test_hosts_that_share_a_folder_without_locks_get_their_files(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    python = lab.path / "python"
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", python], check=True)
-    (packages,) = python.glob("lib/*/site-packages")
+def test_hosts_that_share_a_folder_without_locks_get_their_files(lab: Lab) -> None:
+    (packages,) = Path(lab.bare_python).parents[1].glob("lib/*/site-packages")
     (packages / "no_locks.pth").write_text("import fcntl, os; fcntl.flock = lambda *_: os.close(-1)")
-    monkeypatch.setattr("tests.support.folder_hosts.BARE_PYTHON", f"{python}/bin/python")
     places = lab.deploy(*(lab.host(name, folder=str(lab.path / "shared")) for name in ("h1", "h2")))
     assert sum("has no file locks" in message for message in lab.messages) == 2
     assert all(module_path(place, "msgpack").startswith(f"{lab.path}/shared/env-") for place in places)
@@ -226,7 +221,6 @@ def test_every_host_that_fails_is_named_with_its_cause(lab: Lab) -> None:
     ("settings", "pattern"),
     [
         ({"python": "/nowhere/python"}, r"no Python 3\.11 or newer; tried /nowhere/python"),
-        ({"python": BARE_PYTHON}, r"lacks msgpack>=1\.0 \(has none\); install"),
         ({"data": "$(touch x)"}, r"data = '\$\(touch x\)' is not a folder"),
         ({"folder": "a:b"}, "has a colon in its name"),
         ({"folder": "/proc/decentral"}, "cannot write in /proc/decentral: No such file or directory"),
@@ -235,6 +229,11 @@ def test_every_host_that_fails_is_named_with_its_cause(lab: Lab) -> None:
 def test_unusable_host_settings_are_rejected(settings: dict[str, str], pattern: str, lab: Lab) -> None:
     with pytest.raises(PreflightError, match=f"^host h1: .*{pattern}"):
         lab.deploy(lab.host("h1", **settings))
+
+
+def test_a_chosen_python_without_the_packages_is_rejected(lab: Lab) -> None:
+    with pytest.raises(PreflightError, match=r"^host h1: .*lacks msgpack>=1\.0 \(has none\); install"):
+        lab.deploy(lab.host("h1", python=lab.bare_python))
 
 
 @pytest.mark.slow
