@@ -23,6 +23,7 @@ from tests.support.initial_weights import EXPECTED, build_model, hash_initial_we
 on_the_reference = pytest.mark.skipif(
     not is_reference_platform(), reason="only torch on x86-64 Linux with AVX2 computes the expected values"
 )
+uses_lazy_modules = pytest.mark.filterwarnings("ignore:Lazy modules are a new feature")  # in torch 2.3
 
 DRAWS: dict[str, Callable[[], torch.Tensor]] = {
     "uniform": lambda: torch.empty(20_001).uniform_(-0.3, 0.7),
@@ -49,6 +50,17 @@ DRAWS: dict[str, Callable[[], torch.Tensor]] = {
     "normal of deviations": lambda: torch.normal(0.1, torch.arange(99.0)),
     "normal of both": lambda: torch.normal(torch.arange(99.0), torch.arange(99.0)),
 }
+CHANGED_DRAWS = {
+    "uniform that reaches its bound": "e82415c290ca5569",
+    "uniform float16": "0a2a58cf3d8d7076",
+    "uniform bfloat16": "888a1f2e31bd80e2",
+    "normal float16": "431f4a7ad10a8f50",
+    "normal bfloat16": "7091f52ad2f66335",
+}
+"""The draws whose algorithm differs in older versions of torch, with hashes of the results of torch 2.13.
+
+torch 2.3, for example, draws 16-bit numbers without going through float32, and can return the upper bound.
+"""
 LEFT_TO_TORCH: dict[str, Callable[[], torch.Tensor]] = {
     "empty": lambda: torch.empty(0).uniform_(),
     "few values": lambda: torch.randn(15),
@@ -57,6 +69,10 @@ LEFT_TO_TORCH: dict[str, Callable[[], torch.Tensor]] = {
     "complex": lambda: torch.randn(99, dtype=torch.complex64),
     "meta": lambda: torch.tensor(torch.randn(99, device="meta").shape),
 }
+
+
+def hash_tensor(tensor: torch.Tensor) -> str:
+    return hashlib.sha256(tensor.float().numpy().tobytes()).hexdigest()[:16]
 
 
 def draw_twice(draw: Callable[[], torch.Tensor]) -> tuple[torch.Tensor, torch.Tensor]:
@@ -85,8 +101,14 @@ def test_the_recomputed_tensor_is_the_one_that_torch_draws(
     monkeypatch.setattr(initialization, function, record)
     own, corrected = draw_twice(DRAWS[name])
     assert len(recomputed) == 1
-    assert torch.equal(recomputed[0], own)
-    assert torch.equal(corrected, own)
+    if name in CHANGED_DRAWS:
+        assert hash_tensor(recomputed[0]) == CHANGED_DRAWS[name]
+    if name in CHANGED_DRAWS and torch.__version__ < "2.13":
+        # The correction may change the rounding, but must not replace torch's numbers with unrelated ones.
+        assert (corrected - own).abs().mean() <= 0.01 * own.abs().mean()
+    else:
+        assert torch.equal(recomputed[0], own)
+        assert torch.equal(corrected, own)
 
 
 @pytest.mark.slow_repeats
@@ -120,15 +142,17 @@ def test_the_multiply_add_rounds_only_once() -> None:
     assert fused_multiply_add(np.array([x, -x]), factor, -offset).tolist() == [below, -above]
 
 
+@uses_lazy_modules
 def test_initial_weights_are_the_stored_ones() -> None:
     assert hash_initial_weights() == EXPECTED
 
 
 @on_the_reference
+@uses_lazy_modules
 def test_the_stored_weights_are_those_of_plain_torch() -> None:
     with RngScope(0):
         frozen = build_model().get_parameter("frozen.weight")
-    assert hashlib.sha256(frozen.numpy().tobytes()).hexdigest()[:16] == EXPECTED["frozen"]
+    assert hash_tensor(frozen) == EXPECTED["frozen"]
 
 
 @pytest.mark.slow
