@@ -17,9 +17,21 @@ from decentral.launch.trainers.server import Trainer
 from decentral.seeding import Seeds
 from decentral.training.flat_model import flatten, named_tensors
 from decentral.training.interfaces import Sgd
+from decentral.training.optimizer_classes import supported_classes
 from tests.support.harness import arm
 
 TASKS = {}
+ADAM = {"name": "Adam", "eps": 1e-3}
+"""With the default eps, Adam turns a rounding error in a gradient near zero into a whole step."""
+OPTIMIZERS = [
+    *({"optimizer": name} for name in supported_classes("optimizer") if name != "Muon"),
+    {"optimizer": {"name": "SGD", "momentum": 0.9, "nesterov": True}, "clip_norm": 0.1},
+    {"optimizer": ADAM, "schedule": {"name": "StepLR", "step_size": 4}},
+    {"optimizer": ADAM | {"fused": True}},
+    {"optimizer": ADAM, "optimizer_state": "exchange"},
+    {"optimizer": "gpu_tasks:Signum"},
+]
+"""The settings that ``check_optimizer`` tries. Muon is left out, because it refuses a model with biases."""
 
 
 def load(task, **train):
@@ -100,6 +112,30 @@ def check_against_plain_loop(precision):
     return expected
 
 
+def check_optimizer(settings):
+    """The optimizer matches the CPU up to rounding, and gives the same bits after its state is restored."""
+    settings = {"momentum": 0.0, "compile": False} | settings
+    learning = load("SMALL", **settings)
+    on_cpu = load("SMALL", device="cpu", **settings).learner(0)
+    on_gpu = learning.learner(0)
+    for learner in (on_cpu, on_gpu):
+        learner.x[:] = learning.common
+        train(learner, 0)
+    restored = learning.learner(0)
+    restored.x[:] = on_gpu.x
+    restored.restore(on_gpu.state())
+    kernels = strict_gpu.counts()["kernels"]
+    for learner in (on_cpu, on_gpu, restored):
+        train(learner, 1)
+    message = str(settings)
+    assert strict_gpu.counts()["kernels"] > kernels, message
+    assert np.isfinite(on_gpu.x).all(), message
+    assert (on_gpu.x != learning.common).any(), message
+    np.testing.assert_allclose(on_gpu.x, on_cpu.x, rtol=1e-4, atol=1e-6, err_msg=message)
+    np.testing.assert_array_equal(restored.x, on_gpu.x, err_msg=message)
+    np.testing.assert_equal(restored.state(), on_gpu.state(), err_msg=message)
+
+
 def check_tf32(task):
     """TF32 is allowed in the training steps, and not in an evaluation."""
     learning = load(task, precision="tf32")
@@ -117,6 +153,8 @@ def check_tf32(task):
 
 
 torch.set_num_threads(1)
+for settings in OPTIMIZERS:
+    check_optimizer(settings)
 check_tf32("SMALL")
 check_transfers("SMALL", max_syncs=6)  # The batched engine needs these for a whole stack of models.
 check_tf32("DEEP")
