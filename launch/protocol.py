@@ -189,6 +189,7 @@ class InitHost(NamedTuple):
         inline: whether each job runs in a single process, so that no separate training processes are needed.
         visible_gpus: the value for ``CUDA_VISIBLE_DEVICES``, or None to keep the host's own value.
         timeout_s: after how many seconds of silence a remote host gives the launcher up.
+        preload_torch: whether the trainer pool imports torch before the first job arrives.
     """
 
     name: str
@@ -201,6 +202,7 @@ class InitHost(NamedTuple):
     inline: bool = False
     visible_gpus: str | None = None
     timeout_s: float = HEARTBEAT_TIMEOUT_S
+    preload_torch: bool = False
 
 
 class LoadData(NamedTuple):

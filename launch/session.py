@@ -320,9 +320,11 @@ def _create_cluster(specs: Sequence[JobSpec], **options: Any) -> ClusterExecutor
     from decentral.launch.executors.cluster import ClusterExecutor
     from decentral.launch.executors.recovering_cluster import RecoveringExecutor, find_outage_timeout_s
 
+    options["use_gpus"] = _may_use_gpus(specs)
+    options["preload_torch"] = any(spec.training.may_use_torch for spec in specs)
     if (timeout_s := find_outage_timeout_s(specs)) is None:
-        return ClusterExecutor(use_gpus=_may_use_gpus(specs), **options)
-    return RecoveringExecutor(timeout_s=timeout_s, use_gpus=_may_use_gpus(specs), **options)
+        return ClusterExecutor(**options)
+    return RecoveringExecutor(timeout_s=timeout_s, **options)
 
 
 def _may_use_gpus(specs: Sequence[JobSpec]) -> bool:

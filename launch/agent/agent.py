@@ -406,6 +406,7 @@ class Agent:
         self.base = Path()
         self.listen: ListenAddress | None = None
         self._jobs: dict[int, HostedJob] = {}
+        self._preload_torch = False
 
     def serve(self) -> None:
         """Handle commands until the launcher disconnects or times out, then kill all child processes."""
@@ -448,6 +449,9 @@ class Agent:
         for job in list(self._jobs.values()):
             job.poll()
 
+    def _start_trainer_pool(self) -> None:
+        self.trainers = TrainerPoolHandle([self._out], preload_torch=self._preload_torch)
+
     def _check_trainer_pool(self) -> bool:
         """Return whether this host's pool of training processes has died.
 
@@ -465,7 +469,7 @@ class Agent:
                 self._init_host(command)
             case protocol.LoadJob():
                 if self._check_trainer_pool():
-                    self.trainers = TrainerPoolHandle([self._out])
+                    self._start_trainer_pool()
                 self._jobs[job] = HostedJob(self, job, command)
                 self._jobs[job].handle_command(command)
             case _ if job not in self._jobs:
@@ -480,8 +484,9 @@ class Agent:
         self.name = command.name
         if command.visible_gpus is not None:
             os.environ["CUDA_VISIBLE_DEVICES"] = command.visible_gpus
+        self._preload_torch = command.preload_torch
         if not command.inline:
-            self.trainers = TrainerPoolHandle([self._out])
+            self._start_trainer_pool()
         if command.remote:  # a local agent writes everything into the run folder
             self.base = Path(absolute_path(command.folder))
         host_facts = collect_facts(self.base)

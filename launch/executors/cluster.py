@@ -55,6 +55,7 @@ class ClusterExecutor(Executor):
         inline: whether all nodes of a job run in one process.
         use_gpus: whether any job may train on a GPU. Otherwise the hosts hide their GPUs, so that they can
             fork their trainers, and so that no process takes GPU memory.
+        preload_torch: whether the hosts import torch as soon as they start, instead of when a task needs it.
     """
 
     nodes_per_core = 32
@@ -70,6 +71,7 @@ class ClusterExecutor(Executor):
         *,
         inline: bool = False,
         use_gpus: bool = True,
+        preload_torch: bool = False,
     ) -> None:
         super().__init__()
         self._hosts = hosts
@@ -78,6 +80,7 @@ class ClusterExecutor(Executor):
         self._consistency = HostConsistency()
         self._inline = inline
         self._use_gpus = use_gpus
+        self._preload_torch = preload_torch
         self._one_host_per_job = False
         self._eligible_hosts: dict[str, Mapping[str, Any]] = {}
         """The facts of the hosts that each run complete jobs, by host name."""
@@ -173,6 +176,7 @@ class ClusterExecutor(Executor):
                 inline=self._inline,
                 visible_gpus=host.visible_gpus if self._use_gpus else "",
                 timeout_s=self._timeout_s,
+                preload_torch=self._preload_torch,
             )
         )
 

@@ -35,7 +35,7 @@ from decentral.network.model import NetworkModel
 from decentral.network.server_link import Server
 from decentral.network.timeline import Timeline
 from decentral.seeding import Seeds
-from decentral.tasks.synthetic import Untrained
+from decentral.tasks.synthetic import Quadratic, Untrained
 from decentral.topology.graphs import Topology
 from decentral.training.activations import Activations
 from decentral.training.interfaces import Outline, Sgd, Task, batch_sizes
@@ -74,6 +74,11 @@ class TrainingSpec:
     def untrained(self) -> bool:
         """Whether training is turned off, so that nodes hold random vectors instead of models."""
         return isinstance(self.task, Untrained)
+
+    @property
+    def may_use_torch(self) -> bool:
+        """Whether the task may need torch. Only the synthetic tasks are known to need none."""
+        return not isinstance(self.task, Quadratic | Untrained)
 
     @cached_property
     def sgd(self) -> Sgd:

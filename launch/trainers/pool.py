@@ -92,12 +92,14 @@ class TrainerPoolHandle:
 
     Args:
         private_fds: the file descriptors of the current process that the pool process must close.
+        preload_torch: whether the pool imports torch at once. Otherwise a task imports torch if it needs it.
     """
 
-    def __init__(self, private_fds: Iterable[int]) -> None:
+    def __init__(self, private_fds: Iterable[int], *, preload_torch: bool = False) -> None:
         self._diagnosis = ExitDiagnosis()
         self._exit_error: RunFailed | None = None
-        self._child = fork_or_spawn(_run_pool, _run_pool, protocol.TO_POOL, protocol.FROM_POOL, private_fds)
+        run_pool = partial(_run_pool, preload_torch=preload_torch)
+        self._child = fork_or_spawn(run_pool, run_pool, protocol.TO_POOL, protocol.FROM_POOL, private_fds)
 
     def load(
         self, job: int, world: WorldSpec, training: bytes, files: Mapping[str, str]
@@ -193,17 +195,18 @@ class TrainerPoolHandle:
         return self._exit_error
 
 
-def _run_pool(agent: Channel[protocol.ToPool, protocol.FromPool]) -> None:
+def _run_pool(agent: Channel[protocol.ToPool, protocol.FromPool], *, preload_torch: bool) -> None:
     """Run the pool process, which manages a host's training processes.
 
     ``agent`` is the channel to the parent process. If an exception ends the pool process, the exception is
-    reported on this channel.
+    reported on this channel. If a task imports torch later, the agent's environment limits it to one thread.
     """
     try:
-        with gc_disabled():
-            import torch
+        if preload_torch:
+            with gc_disabled():
+                import torch
 
-        torch.set_num_threads(1)
+            torch.set_num_threads(1)
         TrainerPool(agent).serve()
     except Exception as error:
         agent.send(error_report(error))

@@ -270,3 +270,19 @@ def test_a_host_without_gpus_is_named(processes: ClusterExecutor, tmp_path: Path
     outcome = run_for_outcome(settings, tmp_path, executor=processes)
     assert outcome.exit_code == PreflightError.exit_code
     assert "no GPU" in (outcome.cause or "")
+
+
+@pytest.mark.parametrize(("data", "expected"), [({"name": "quadratic"}, False), (DIGITS, True)])
+def test_trainers_import_torch_only_for_a_task_that_needs_it(
+    data: dict[str, Any], expected: bool, processes: ClusterExecutor, tmp_path: Path
+) -> None:
+    settings = arm(data={"partition": {"name": "iid"}, **data})
+    assert compose_job(settings, 1).training.may_use_torch == expected
+    run(settings, tmp_path, executor=processes)
+    assert any("libtorch" in each.path for each in find_trainer_pool().memory_maps()) == expected
+
+
+def test_torch_has_one_thread_if_a_task_imports_it(processes: ClusterExecutor, tmp_path: Path) -> None:
+    data = {"name": "tests.support.failing_tasks:NeedsOneThread", "partition": {"name": "iid"}}
+    outcome = run_for_outcome(arm(data=data), tmp_path, executor=processes)
+    assert outcome.state == "done", outcome.cause

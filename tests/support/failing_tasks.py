@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from dataclasses import dataclass
 from typing import Any
 
@@ -99,3 +100,15 @@ class ReportsProcess(Quadratic):
 
         loaded.learner = reporting  # type: ignore[method-assign]
         return loaded
+
+
+@dataclass(frozen=True, kw_only=True)
+class NeedsOneThread(Quadratic):
+    """A task that imports torch late, and fails in a trainer pool where torch has several threads."""
+
+    def load(self) -> LoadedQuadratic:
+        import torch
+
+        if "pytest" not in sys.modules:
+            assert torch.get_num_threads() == 1
+        return super().load()
