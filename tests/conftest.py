@@ -30,9 +30,10 @@ from tests.lab.fixtures import lab3, lab10, slurm3, ten_hosts, three_hosts, thre
 from tests.lab.lab import belongs_to_running_lab  # noqa: E402
 from tests.support import systems  # noqa: E402
 from tests.support.paths import ROOT  # noqa: E402
+from tests.support.shared_executor import processes  # noqa: E402
 
-# Make the fixtures for emulated hosts available to every test (see tests/lab/README.md).
-__all__ = ["lab3", "lab10", "slurm3", "ten_hosts", "three_hosts", "three_nodes"]
+# Make these fixtures available to every test. tests/lab/README.md explains those for emulated hosts.
+__all__ = ["lab3", "lab10", "processes", "slurm3", "ten_hosts", "three_hosts", "three_nodes"]
 
 SESSION_VARIABLE = "DECENTRAL_TEST_SESSION"
 RUNS = ROOT / "results" / "runs"
@@ -106,6 +107,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             if test in seen:
                 item.add_marker(pytest.mark.slow)
             seen.add(test)
+
+
+def pytest_collection_finish() -> None:
+    """Prepare this process for running tests."""
+    gc.freeze()  # The garbage collector need not scan the imported modules and the collected tests again.
+    # With this variable, a failed comparison of two models or logs would spend minutes on a complete diff.
+    os.environ.pop("CI", None)
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:

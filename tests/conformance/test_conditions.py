@@ -29,7 +29,7 @@ LIMIT = {"max_rounds": None, "time_limit_s": 4 * ROUND_S}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", mark_exhaustive(range(4), except_for=[0, 3]))
+@pytest.mark.parametrize("seed", mark_exhaustive(range(4), except_for=[3]))
 @pytest.mark.parametrize("variant", ARMS)
 def test_results_do_not_depend_on_scheduling_order_or_resuming(
     variant: str, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

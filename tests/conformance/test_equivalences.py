@@ -137,7 +137,7 @@ def test_gradient_push_conserves_the_weighted_sum(rounds: int, tmp_path: Path) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("steps", [1, 4])
+@pytest.mark.parametrize("steps", [pytest.param(1, marks=pytest.mark.exhaustive), 4])
 def test_gradient_tracking_converges_on_heterogeneous_data(steps: int, tmp_path: Path) -> None:
     """With a constant step size, D-PSGD misses the optimum. One sample per node makes gradients exact."""
     errors = {}

@@ -9,7 +9,7 @@ import os
 import random
 import shutil
 from collections import defaultdict
-from collections.abc import Container
+from collections.abc import Collection, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -29,21 +29,35 @@ from decentral.launch.run_folder.checkpoint_schedule import CheckpointSchedule
 from decentral.launch.run_folder.checkpoints import Checkpoint
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.run_folder.manifest import Job
+from tests.support.builtin_algorithms import ALGORITHMS
 from tests.support.harness import SilentDisplay, run
 from tests.support.random_experiments import EXCUSED, VALUES, Keys, build, generate
 from tests.support.resumed_runs import read_reproducible_output, run_or_resume
+from tests.support.tiers import FULL, mark_exhaustive
 
 pytestmark = pytest.mark.slow
 
 Events = list[dict[str, Any]]
 
 
-def list_seeds(quick: int, total: int, also: Container[int] = ()) -> list[Any]:
-    """Return ``total`` seeds, of which CI runs the first ``quick`` and those in ``also``."""
-    return [
-        seed if seed < quick or seed in also else pytest.param(seed, marks=pytest.mark.exhaustive)
-        for seed in range(total)
-    ]
+def list_seeds(in_ci: int, total: int, also: Collection[int] = ()) -> list[Any]:
+    """Return ``total`` seeds, or five times as many with ``DECENTRAL_FULL=1``.
+
+    CI runs the first ``in_ci`` seeds and those in ``also``, which have found a fault or cover a rare case.
+    """
+    seeds = {*range(5 * total if FULL else total), *also}
+    return mark_exhaustive(sorted(seeds), except_for=[*range(in_ci), *also])
+
+
+def generate_candidates(seed: int) -> Iterator[Keys]:
+    """Yield the experiment of ``seed``, and then substitutes for a test to which it does not apply.
+
+    The first substitutes have the same algorithm. The test fails if it rejects all of them.
+    """
+    rotation = 100 * len(ALGORITHMS)
+    for attempt in range(12):
+        yield generate(seed + attempt * rotation + attempt // 4)
+    pytest.fail("the test applies to none of the experiments")
 
 
 def read_events(folder: Path) -> Events:
@@ -76,29 +90,35 @@ def test_every_key_is_generated_or_excused() -> None:
     assert keys - {table.path for table in tables} == {*VALUES, *EXCUSED, "data.name"}
 
 
-@pytest.mark.parametrize("seed", list_seeds(6, 108))
-def test_the_executors_agree(seed: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("seed", list_seeds(6, 54))
+def test_the_executors_agree(seed: int, processes: ClusterExecutor, tmp_path: Path) -> None:
     keys = generate(seed)
-    with closing(ClusterExecutor()) as processes:
-        assert run_keys(keys, tmp_path / "processes", processes) == run_keys(keys, tmp_path / "inline"), keys
+    assert run_keys(keys, tmp_path / "processes", processes) == run_keys(keys, tmp_path / "inline"), keys
 
 
-@pytest.mark.parametrize("seed", list_seeds(12, 540))
+def kill_after_a_checkpoint(arm: Arm, job: JobFolder, seed: int, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """Run ``arm`` until a random checkpoint. Return False if the job ends before its first checkpoint."""
+    opportunities = run_or_resume(arm, job, monkeypatch)
+    kill_at = random.Random(seed).randint(1, opportunities or 1)
+    while kill_at:
+        shutil.rmtree(job.path)
+        if run_or_resume(arm, job, monkeypatch, kill_at) is None:
+            return True
+        kill_at //= 2  # It was too late for a checkpoint.
+    shutil.rmtree(job.path)
+    return False
+
+
+@pytest.mark.parametrize("seed", list_seeds(12, 108))
 def test_a_resumed_job_agrees(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The checkpoint is automatic for the even seeds."""
-    keys = generate(seed)
-    study = build(keys | {"checkpoint.every": 1} if seed % 2 else keys)
-    assert study is not None
-    arm = study.jobs[0].arm
-    opportunities = run_or_resume(arm, JobFolder(tmp_path / "whole"), monkeypatch)
     resumed = JobFolder(tmp_path / "resumed")
-    kill_at = random.Random(seed).randint(1, opportunities or 1)
-    while run_or_resume(arm, resumed, monkeypatch, kill_at) is not None:  # It was too late for a checkpoint.
-        shutil.rmtree(resumed.path)
-        kill_at //= 2
-        if not kill_at:
-            pytest.skip("the job ends before its first checkpoint")
-    run_or_resume(arm, resumed, monkeypatch)
+    for keys in generate_candidates(seed):
+        study = build(keys | {"checkpoint.every": 1} if seed % 2 else keys)
+        assert study is not None
+        if kill_after_a_checkpoint(study.jobs[0].arm, resumed, seed, monkeypatch):
+            break
+    run_or_resume(study.jobs[0].arm, resumed, monkeypatch)
     assert read_events(resumed.path) == run_keys(keys, tmp_path / "plain"), keys
 
 
@@ -122,25 +142,28 @@ def resume_from(checkpoint: Checkpoint, spec: JobSpec, executor: Executor) -> Ev
     return read_events(checkpoint.job.path)
 
 
-@pytest.mark.parametrize("seed", list_seeds(0, 108, also=(1, 6, 16, 23)))
-def test_automatic_checkpoints_of_processes_agree(seed: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("seed", list_seeds(0, 27, also=(1, 6, 16, 23)))
+def test_automatic_checkpoints_of_processes_agree(
+    seed: int, processes: ClusterExecutor, tmp_path: Path
+) -> None:
     """The payloads are in shared memory when the checkpoints are made."""
-    keys = generate(seed)
-    keys |= {"run.max_rounds": 40} if "run.max_rounds" in keys else {"run.time_limit_s": 40.0}
-    study = build(keys)
-    assert study is not None
-    expected = run_keys(keys, tmp_path / "inline")
-    with closing(ClusterExecutor()) as processes:
-        saved = save_all_the_time(study.jobs[0].arm, tmp_path / "processes", processes)
-        assert read_events(tmp_path / "processes") == expected, keys
-        if not saved:
-            pytest.skip("the job ends before its first checkpoint")
-        assert resume_from(random.Random(seed).choice(saved), study.jobs[0], processes) == expected, keys
+    for attempt, short in enumerate(generate_candidates(seed)):
+        keys = short | ({"run.max_rounds": 40} if "run.max_rounds" in short else {"run.time_limit_s": 40.0})
+        study = build(keys)
+        assert study is not None
+        expected = run_keys(keys, tmp_path / f"inline-{attempt}")
+        saved = save_all_the_time(study.jobs[0].arm, tmp_path / f"processes-{attempt}", processes)
+        assert read_events(tmp_path / f"processes-{attempt}") == expected, keys
+        if saved:
+            break
+    assert resume_from(random.Random(seed).choice(saved), study.jobs[0], processes) == expected, keys
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", ["fedavg", "examples.fedbuff.fedbuff:FedBuff"])
-def test_automatic_checkpoints_work_if_a_client_outlasts_the_server(algorithm: str, tmp_path: Path) -> None:
+def test_automatic_checkpoints_work_if_a_client_outlasts_the_server(
+    algorithm: str, processes: ClusterExecutor, tmp_path: Path
+) -> None:
     keys: Keys = {"algorithm.name": algorithm, "nodes": 4, "run.max_rounds": 30}
     keys |= {"algorithm.deadline_s": 1.5} if algorithm == "fedavg" else {}
     keys |= {"data.name": "quadratic", "data.d": 64, "data.rows": 128}
@@ -149,25 +172,26 @@ def test_automatic_checkpoints_work_if_a_client_outlasts_the_server(algorithm: s
     study = build(keys)
     assert study is not None
     expected = run_keys(keys, tmp_path / "inline")
-    with closing(ClusterExecutor()) as processes:
-        saved = save_all_the_time(study.jobs[0].arm, tmp_path / "processes", processes)
-        assert saved[-1].rounds > 1
-        assert resume_from(saved[-1], study.jobs[0], processes) == expected
+    saved = save_all_the_time(study.jobs[0].arm, tmp_path / "processes", processes)
+    assert saved[-1].rounds > 1
+    assert resume_from(saved[-1], study.jobs[0], processes) == expected
 
 
-@pytest.mark.parametrize("seed", list_seeds(14, 540))
+@pytest.mark.parametrize("seed", list_seeds(14, 108))
 def test_the_last_extendable_checkpoint_suits_a_later_limit(seed: int, tmp_path: Path) -> None:
-    keys = generate(seed)
-    shorter = build(keys | ({"checkpoint.every": 1} if seed % 2 else {}))
-    later: Keys = {"run.max_rounds": keys["run.max_rounds"] + 3} if "run.max_rounds" in keys else {}
-    if "run.time_limit_s" in keys and shorter is not None and shorter.jobs[0].world.timeline is None:
-        later["run.time_limit_s"] = 12.0
+    for attempt, keys in enumerate(generate_candidates(seed)):
+        shorter = build(keys | ({"checkpoint.every": 1} if seed % 2 else {}))
+        assert shorter is not None
+        later: Keys = {"run.max_rounds": keys["run.max_rounds"] + 3} if "run.max_rounds" in keys else {}
+        if "run.time_limit_s" in keys and shorter.jobs[0].world.timeline is None:
+            later["run.time_limit_s"] = 12.0
+        if not later:
+            continue
+        all_saved = save_all_the_time(shorter.jobs[0].arm, tmp_path / f"job-{attempt}")
+        if saved := [each for each in all_saved if each.extendable]:
+            break
     longer = build(keys | later)
-    assert shorter is not None
     assert longer is not None
-    saved = [each for each in save_all_the_time(shorter.jobs[0].arm, tmp_path / "job") if each.extendable]
-    if not saved or not later:
-        pytest.skip("the job would start again")
     with closing(InlineExecutor()) as executor:
         extended = resume_from(saved[-1], longer.jobs[0], executor)
     assert extended == run_keys(keys | later, tmp_path / "plain"), keys
@@ -206,7 +230,7 @@ def assert_same_history(shorter: Events, longer: Events, before_s: float) -> Non
     assert [attack for attack in attacks if attack not in all_attacks] == []
 
 
-@pytest.mark.parametrize("seed", list_seeds(27, 540, also=(90, 210, 216, 306, 453, 459, 483)))
+@pytest.mark.parametrize("seed", list_seeds(27, 108, also=(90, 210, 216, 306, 453, 459, 483)))
 def test_a_later_limit_keeps_the_history(seed: int, tmp_path: Path) -> None:
     keys = generate(seed) | {"run.merge_at_end": False}
     if "run.time_limit_s" in keys:
@@ -283,7 +307,7 @@ MAY_CHANGE_NOTHING = {
 """The keys whose effect depends on the course of the job, so that no note can be expected, by reason."""
 
 
-@pytest.mark.parametrize("seed", list_seeds(6, 162, also=(10, 145, 157)))
+@pytest.mark.parametrize("seed", list_seeds(6, 54, also=(10, 145, 157)))
 def test_a_key_has_an_effect_or_gets_a_note(seed: int, tmp_path: Path) -> None:
     """Each key is reset to its default in turn. A key with a note must not change anything."""
     keys = generate(seed)

@@ -42,7 +42,7 @@ KINDS = ("dpsgd", "divshare", "adpsgd", "gossip", "epidemic_timeout")
 
 
 def list_variants(*in_ci: str) -> list[Any]:
-    return mark_exhaustive(ARMS, except_for=in_ci)
+    return mark_exhaustive(ARMS, except_for=in_ci, one_in=2)
 
 
 def make_uneven_arm(variant: str, **tables: Any) -> Arm:

@@ -12,6 +12,7 @@ from tests.support.builtin_algorithms import NOISE, each_algorithm
 from tests.support.easy_tasks import INPUTS
 from tests.support.gradient_algorithms import Scripted, make_arm
 from tests.support.harness import make_algorithm_arm, run
+from tests.support.tiers import FULL
 
 TOTAL_STEPS = 192
 ADAM = {"lr": 0.01, "optimizer": {"name": "Adam"}}
@@ -28,9 +29,21 @@ REFUSED = {
     "exchanged_adam": OVERSHOOTING | {"choco", "jwins", "subsampling", "swarm", "topk"},
 }
 IN_CI = {("BATCH_NORM", "sgd", "all_layers", 24), ("BATCH_NORM", "exchanged_adam", "local_head", 24)}
+ALL_COMBINATIONS = list(product(("PLAIN", "BATCH_NORM"), OPTIMIZERS, EXCHANGED_LAYERS, (4, 24)))
+PAIRWISE = [
+    ("BATCH_NORM", "sgd", "all_layers", 24),
+    ("PLAIN", "sgd", "local_head", 4),
+    ("BATCH_NORM", "adam", "all_layers", 4),
+    ("PLAIN", "adam", "local_head", 24),
+    ("BATCH_NORM", "exchanged_momentum", "local_head", 4),
+    ("PLAIN", "exchanged_momentum", "all_layers", 24),
+    ("BATCH_NORM", "exchanged_adam", "local_head", 24),
+    ("PLAIN", "exchanged_adam", "all_layers", 4),
+]
+"""Combinations in which every value of a setting meets every value of each other setting."""
 COMBINATIONS = [
     pytest.param(*each, marks=pytest.mark.slow if each in IN_CI else pytest.mark.exhaustive)
-    for each in product(("PLAIN", "BATCH_NORM"), OPTIMIZERS, EXCHANGED_LAYERS, (4, 24))
+    for each in (ALL_COMBINATIONS if FULL else PAIRWISE)
 ]
 VARIANCES = slice(24, 48)
 FIRST_WEIGHTS = slice(48, 48 + 24 * 16)

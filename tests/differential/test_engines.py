@@ -24,7 +24,7 @@ def test_model_matches_the_plain_loop(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", mark_exhaustive(RANDOM, except_for=["random_0"]))
+@pytest.mark.parametrize("name", mark_exhaustive(RANDOM, except_for=["random_0"], one_in=3))
 def test_random_model_and_optimizer_match_the_plain_loop(name: str) -> None:
     print(RANDOM[name].model(), RANDOM[name].settings)  # pytest shows it after a failure
     assert_matches_plain_loop(name)

@@ -7,6 +7,7 @@ import pytest
 from tests.differential import datasets
 from tests.differential.runs import Outcome, collect_outcomes, run_inline
 from tests.differential.zoo.catalog import COMPARED
+from tests.support.tiers import take_sample
 
 _GROUP_SIZE = 10
 """Models share an experiment, because starting its processes costs more than training them."""
@@ -45,6 +46,8 @@ def test_processes_give_the_same_bits_as_inline_on_every_engine() -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("names", _group_models(), ids=lambda names: f"{names[0]}..{names[-1]}")
+@pytest.mark.parametrize(
+    "names", take_sample(_group_models(), one_in=5), ids=lambda names: f"{names[0]}..{names[-1]}"
+)
 def test_processes_give_the_same_bits_as_inline_for_every_model(names: list[str]) -> None:
     _assert_same_bits(names)

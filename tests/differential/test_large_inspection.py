@@ -25,7 +25,7 @@ def inspect(name: str) -> dict | str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", mark_exhaustive(NAMES, except_for=[*REFUSED, "one_sample_guard"]))
+@pytest.mark.parametrize("name", mark_exhaustive(NAMES, except_for=[*REFUSED, "one_sample_guard"], one_in=4))
 def test_skipped_steps_would_find_nothing_new(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "SMALL_MODEL_SIZE", 0)
     inspect(name)  # Some models use global objects, which their first inspection changes.

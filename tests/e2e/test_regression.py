@@ -36,6 +36,7 @@ class Mode(NamedTuple):
         resumed: whether the run is then resumed from a checkpoint.
         in_ci: the cases that CI runs in this mode.
         exhaustive: the cases that ``tests/run.sh --full`` also runs.
+        quick: the cases of ``in_ci`` that are quick tests.
     """
 
     executor: str
@@ -43,14 +44,20 @@ class Mode(NamedTuple):
     resumed: bool
     in_ci: tuple[str, ...]
     exhaustive: tuple[str, ...] = (*CASES,)
+    quick: tuple[str, ...] = ()
 
 
 _ENGINES = ("compiled_adam", "batched_momentum", "eager_adam", "eager_batchnorm")
 _FEATURES = ("tcp", "tcp_tolerance", "churn_asynchronous", "sign_flip")
+_CONDITIONS = ("shared_links", "churn_synchronous", "mobility")
 MODES = {
-    "checkpoints": Mode("inline", True, False, (*CASES,)),
+    "checkpoints": Mode("inline", True, False, (*CASES,), quick=(*ALGORITHMS, *_FEATURES, *_CONDITIONS)),
     "resumed": Mode(
-        "inline", True, True, (*_ENGINES, *_FEATURES, "compiled_scheduler", "diloco", "privacy_noise")
+        "inline",
+        True,
+        True,
+        (*_ENGINES, *_FEATURES, "compiled_scheduler", "diloco", "privacy_noise"),
+        quick=(*_FEATURES, "diloco"),
     ),
     "inline": Mode("inline", False, False, ("adpsgd", "divshare", "dpsgd")),
     "processes": Mode(
@@ -61,13 +68,17 @@ MODES = {
 }
 
 
+def choose_marks(mode: Mode, name: str) -> list[pytest.MarkDecorator]:
+    """Return the marks that put the case ``name`` into its tier."""
+    if name in mode.quick:
+        return []
+    return [pytest.mark.slow if name in mode.in_ci else pytest.mark.exhaustive]
+
+
 def list_parameters(*modes: str) -> list[Any]:
     """Return the pairs of mode and case to test."""
-    ci_marks = {mode: () if mode == "inline" else pytest.mark.slow for mode in modes}
     return [
-        pytest.param(
-            mode, name, marks=ci_marks[mode] if name in MODES[mode].in_ci else pytest.mark.exhaustive
-        )
+        pytest.param(mode, name, marks=choose_marks(MODES[mode], name))
         for mode in modes
         for name in dict.fromkeys((*MODES[mode].in_ci, *MODES[mode].exhaustive))
     ]

@@ -16,6 +16,7 @@ from tests.regression.runs import list_checkpoints, read_header, rewind
 from tests.support.image_files import write_mnist, write_reference_files
 from tests.support.paths import ROOT
 from tests.support.small_models import save_image_model, save_text_model
+from tests.support.tiers import take_sample
 
 pytestmark = pytest.mark.timeout(1800)
 ADAM = {"name": "Adam", "eps": 1e-3}
@@ -172,7 +173,7 @@ ZOO = [name for name, case in HANDWRITTEN.items() if not case.built_in and name 
 def test_models_of_the_differential_suite(machine: Machine) -> None:
     shutil.copy(ROOT / "tests/differential/entry/zoo_tasks.py", machine.folder)
     arms = {}
-    for name in ZOO:
+    for name in take_sample(ZOO, one_in=6):
         case = HANDWRITTEN[name]
         data = {"name": f"zoo_tasks:{name}", "buffers": case.buffers, "partition": "iid"}
         arms[name] = {"data": data, "train": case.settings}

@@ -22,11 +22,11 @@ from decentral.launch.experiment.schema import Arm
 from decentral.transport.sockets import SWITCH_THRESHOLD
 from tests.support.asynchronous_arms import make_network_arm
 from tests.support.harness import SilentDisplay, arm, run_for_outcome
+from tests.support.tiers import FULL
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
-FULL = os.environ.get("DECENTRAL_FULL") == "1"
 KILLS = 200 if FULL else 12
 LONG: dict[str, Any] = {"max_rounds": 100_000, "test_after": 50, "save_models": False}
 NODES = 5

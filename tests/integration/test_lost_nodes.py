@@ -24,11 +24,9 @@ from tests.support.fleets import clean_up_after_killed_agent, make_loopback_host
 from tests.support.harness import SilentDisplay, header, run_for_outcome
 from tests.support.held_jobs import NODES, held_arm, release_file
 from tests.support.node_losses import assert_survivors_finished as check_survivors
-from tests.support.tiers import mark_exhaustive
+from tests.support.tiers import FULL, mark_exhaustive
 
 pytestmark = pytest.mark.slow
-
-FULL = os.environ.get("DECENTRAL_FULL") == "1"
 
 
 class NodeKiller(SilentDisplay):

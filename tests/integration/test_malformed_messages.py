@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import socket
 import struct
@@ -24,11 +23,11 @@ import zmq
 from decentral.messages import MAX_HEADER_BYTES, Kind, Message, encode_header
 from decentral.transport.encryption import Endpoint, ListenAddress
 from decentral.transport.sockets import NODE_KINDS, ZmqTransport
+from tests.support.tiers import FULL
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
-FULL = os.environ.get("DECENTRAL_FULL") == "1"
 MULTIPARTS = 1_000_000 if FULL else 20_000
 RUN, MAP = b"\x00runrunr", b"mapmapma"
 RECEIVER, HONEST, FUZZER = 0, 1, 2

@@ -13,6 +13,7 @@ from decentral.launch.hosts.remote import LocalStarter
 from tests.support.asynchronous_arms import read_message_totals
 from tests.support.fleets import make_loopback_hosts
 from tests.support.harness import events, make_algorithm_arm, run
+from tests.support.shared_executor import share_executor
 from tests.support.tiers import mark_exhaustive
 
 pytestmark = pytest.mark.slow
@@ -21,11 +22,9 @@ ALGORITHMS = sorted({*built_in_components("algorithm")} - {"alone", "centralized
 REAL = {"name": "real"}
 
 
-@pytest.fixture
-def two() -> Iterator[ClusterExecutor]:
-    executor = ClusterExecutor(make_loopback_hosts(2), LocalStarter())
-    yield executor
-    executor.close()
+@pytest.fixture(scope="module")
+def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterExecutor]:
+    yield from share_executor(ClusterExecutor(make_loopback_hosts(2), LocalStarter()), tmp_path_factory)
 
 
 @pytest.mark.parametrize(

@@ -22,8 +22,8 @@ import pytest
 
 from decentral.launch.run_folder.folder import LOCK_FILE, PrivateFolder
 from tests.support.paths import ROOT
+from tests.support.tiers import FULL
 
-FULL = os.environ.get("DECENTRAL_FULL") == "1"
 CYCLES = 100 if FULL else 5
 EXIT_TIMEOUT_S = 10.0
 """Seconds within which all processes must be gone after the launcher has ended in any way."""

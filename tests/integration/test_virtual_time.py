@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -80,18 +79,11 @@ IN_CI = (
 """One arm for each way of communicating, and one for each feature."""
 
 
-@pytest.fixture(scope="module")
-def executor(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterExecutor]:
-    """One executor for all tests of this file, warmed up so that its trainers already exist."""
-    cluster_executor = ClusterExecutor()
-    run(arm(), tmp_path_factory.mktemp("first"), executor=cluster_executor)
-    yield cluster_executor
-    cluster_executor.close()
-
-
 @pytest.mark.parametrize("name", mark_exhaustive(ARMS, except_for=IN_CI))
-def test_processes_and_inline_are_bit_identical(name: str, executor: ClusterExecutor, tmp_path: Path) -> None:
-    run(ARMS[name], tmp_path / "processes", executor=executor)
+def test_processes_and_inline_are_bit_identical(
+    name: str, processes: ClusterExecutor, tmp_path: Path
+) -> None:
+    run(ARMS[name], tmp_path / "processes", executor=processes)
     run(ARMS[name], tmp_path / "inline")
     assert read_reproducible_output(JobFolder(tmp_path / "processes")) == read_reproducible_output(
         JobFolder(tmp_path / "inline")

@@ -52,9 +52,13 @@ class Chaos:
             },
         }
 
+    def has_injected(self, total: int) -> bool:
+        """Return whether there have been ``total`` faults, and some have hit a checkpoint and a recovery."""
+        return self.faults.total() >= total and self.during_checkpoint > 0 and self.during_recovery > 0
+
     def disturb(self, run: Run, total: int) -> None:
-        """Inject bursts of faults until ``run`` ends, or until there have been ``total`` faults in all."""
-        while self.faults.total() < total:
+        """Inject bursts of faults until ``run`` ends, or until ``has_injected(total)`` is true."""
+        while not self.has_injected(total):
             wait_for("no progress", lambda: _has_ended(run) or not _is_recovering(run), PROGRESS_TIMEOUT_S)
             if self._random.random() < 0.5:
                 _wait_at_most(2.0, lambda: _is_saving(run))

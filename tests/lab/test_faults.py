@@ -17,7 +17,7 @@ from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import Run, find_agent, pause_node, read_json_lines
 from tests.support.lab_faults import GRACE_S, inject_fault, kill_node
-from tests.support.tiers import mark_exhaustive
+from tests.support.tiers import alternate, mark_exhaustive
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
@@ -48,8 +48,7 @@ FAULTS: dict[str, tuple[Callable[[Lab, Run], object], str, float]] = {
 """For each fault on host h2: how to inject it, the expected cause, and the seconds to detect it."""
 
 
-@pytest.mark.parametrize("asynchronous", mark_exhaustive([False, True], except_for=[False]))
-@pytest.mark.parametrize("fault", mark_exhaustive(FAULTS, except_for=["power cut"]))
+@pytest.mark.parametrize(("fault", "asynchronous"), alternate(FAULTS, [False, True], in_ci=1))
 def test_first_cause_is_named(fault: str, asynchronous: bool, lab3: Lab, tmp_path: Path) -> None:
     inject, cause, within_s = FAULTS[fault]
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")

@@ -25,6 +25,7 @@ from tests.support.lab_faults import (
     run_undisturbed,
     suspend,
 )
+from tests.support.tiers import alternate
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 ROUNDS = 250
@@ -110,15 +111,9 @@ FAULTS: dict[str, Callable[[Lab, Run], None]] = {
     "killed trainer pool": partial(kill, "pool"),
     "killed agent": partial(kill, "agent"),
 }
-IN_CI = [("long suspension", "runs")]
-CASES = [
-    pytest.param(fault, spread, marks=() if (fault, spread) in IN_CI else pytest.mark.exhaustive)
-    for fault in FAULTS
-    for spread in EXPERIMENTS
-]
 
 
-@pytest.mark.parametrize(("fault", "spread"), CASES)
+@pytest.mark.parametrize(("fault", "spread"), alternate(FAULTS, ["runs", "nodes"], in_ci=1))
 def test_job_continues_from_its_checkpoint(
     fault: str, spread: str, lab3: Lab, undisturbed: Callable[[str], Output], tmp_path: Path
 ) -> None:
@@ -163,9 +158,7 @@ def test_host_that_returns_after_the_restart_is_used_again(
         assert "host h2" in run_cli("status", run.run_folder).stdout
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("spread", EXPERIMENTS)
-@pytest.mark.parametrize("fault", [unplug_briefly, suspend_briefly])
+@pytest.mark.parametrize(("fault", "spread"), alternate([unplug_briefly, suspend_briefly], EXPERIMENTS))
 def test_short_outage_needs_no_restart_with_default_settings(
     fault: Callable[[Lab, Run], None],
     spread: str,
