@@ -20,10 +20,12 @@ source "$(dirname -- "$script")/../launch/bootstrap.sh"
 
 ensure_venv dev
 cd -- "$bootstrap_root"
+# Many images set this variable. Every process that a test starts would then compile its modules again.
+unset PYTHONDONTWRITEBYTECODE
 
 failed=()
 check() {
-    printf '== %s\n' "$*"
+    printf '== %s (after %d s)\n' "$*" "$SECONDS"
     "$bootstrap_venv/bin/$1" "${@:2}" || failed+=("$*")
 }
 
@@ -40,15 +42,17 @@ check_types_and_docs() {
 
 parallel=(-n logical --maxprocesses 8 --dist worksteal)
 
+# check_beside_lab LAB_MARKERS OTHER_MARKERS [ARGUMENTS ...]: run two selections of tests.
 # The tests on emulated hosts spend much of their time waiting, so the other tests run at the same time.
 # The pipe delays the output of the lab tests until the other tests have ended.
 # A background job is not an option, because it would ignore Ctrl-C, and so would the runs that it starts.
 check_beside_lab() {
-    local pytest=$bootstrap_venv/bin/pytest
-    printf '== pytest without the tests marked alone\n'
-    "$pytest" -m "lab and not alone" "$@" 2>&1 | {
+    local pytest=$bootstrap_venv/bin/pytest lab_markers=$1 other_markers=$2
+    shift 2
+    printf '== pytest without the tests marked alone (after %d s)\n' "$SECONDS"
+    "$pytest" -m "$lab_markers" "$@" 2>&1 | {
         code=0
-        "$pytest" -m "not (alone or lab)" "$@" "${parallel[@]}" </dev/null || code=$?
+        "$pytest" -m "$other_markers" "$@" "${parallel[@]}" </dev/null || code=$?
         cat
         exit "$code"
     } || failed+=("pytest without the tests marked alone")
@@ -61,13 +65,13 @@ case "$*" in
         ;;
     --slow)
         check_types_and_docs
-        check pytest -m "slow and not (alone or lab or exhaustive)" "${parallel[@]}"
-        check pytest -m "(alone or lab) and not exhaustive"
+        check_beside_lab "lab and not (alone or exhaustive)" "slow and not (alone or lab or exhaustive)"
+        check pytest -m "alone and not exhaustive"
         ;;
     --full)
         lint
         check_types_and_docs
-        check_beside_lab --hypothesis-profile full
+        check_beside_lab "lab and not alone" "not (alone or lab)" --hypothesis-profile full
         check pytest -m alone --hypothesis-profile full
         ;;
     *)
@@ -76,5 +80,6 @@ case "$*" in
         ;;
 esac
 
+printf '== the checks took %d s\n' "$SECONDS"
 ((${#failed[@]} == 0)) || printf '== failed: %s\n' "${failed[@]}"
 ((${#failed[@]} == 0))

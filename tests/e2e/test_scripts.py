@@ -60,7 +60,6 @@ case "$*" in
         if [[ ${PIP_BLOCKS:-} ]]; then echo begun >"$PIP_BLOCKS.begun"; cat "$PIP_BLOCKS.go"; fi
         if [[ ${PIP_SAYS:-} ]]; then echo "$PIP_SAYS"; exit 1; fi
         ;;
-    "-I -m compileall "*) ;;
     *) echo "unexpected: $*" >&2; exit 99 ;;
 esac
 """
@@ -339,7 +338,8 @@ LINTERS = ("ruff", "ruff", "lint-imports")
             ("mypy", "mkdocs"),
             [
                 ": <-m> <slow and not (alone or lab or exhaustive)>",
-                ": <-m> <(alone or lab) and not exhaustive>",
+                ": <-m> <lab and not (alone or exhaustive)>",
+                ": <-m> <alone and not exhaustive>",
             ],
         ),
         (
