@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import ast
 import hashlib
+import io
 import json
 import os
 import pkgutil
 import re
+import runpy
 import shutil
 import sys
 import tomllib
 from collections.abc import Iterator, Mapping
+from contextlib import redirect_stdout
 from enum import Enum
 from importlib.metadata import version
 from pathlib import Path
@@ -28,11 +31,12 @@ import pytest
 import decentral
 from decentral.checkpoint.file_format import _CLASSES
 from decentral.files.integrity import find_damage
-from decentral.launch.run_folder.checkpoints import FORMAT_VERSION
+from decentral.launch.run_folder.checkpoints import FORMAT_VERSION, find_latest_checkpoint
+from decentral.launch.run_folder.folder import JobFolder
 from tests.regression.cases import Match
 from tests.regression.checkpoint_keys import load_format
 from tests.regression.platforms import describe_platform, has_avx512, match_platform, pin_dispatch
-from tests.regression.runs import rewind
+from tests.regression.runs import read_header, rewind
 from tests.released.store import (
     find_machine_paths,
     list_cli_options,
@@ -49,10 +53,21 @@ RELEASES = {
     "4ed473b": ("all", "own"),
     "4cd385f7": ("all", "own", "features"),
     "a525c882": ("all", "own", "features"),
+    "b7fd7f77": ("all", "own", "features", "automatic"),
 }
 """The runs in the archive of each release."""
 RUNS = [(release, name) for release, names in RELEASES.items() for name in names]
-RESUMED_IN_CI = {("4ed473b", "own"), ("4cd385f7", "features"), ("a525c882", "all")}
+RESUMED_IN_CI = {("4ed473b", "own"), ("a525c882", "all")}
+if not os.environ.get("DECENTRAL_RELEASED"):  # The runs in that folder cover nearly the same features.
+    RESUMED_IN_CI |= {("4cd385f7", "features"), ("b7fd7f77", "automatic")}
+REPEATED_EXPERIMENTS = {
+    ("4cd385f7", "own"),
+    ("a525c882", "own"),
+    ("b7fd7f77", "all"),
+    ("b7fd7f77", "own"),
+    ("b7fd7f77", "features"),
+}
+"""The runs whose experiment file is also in an earlier archive."""
 ROUNDING_NOISE = {"Pairs": [*range(6), *range(60, 66)]}
 """Entries of a model that are only compared where they must be bit-identical, by arm.
 
@@ -159,7 +174,7 @@ def test_an_archive_names_no_machine_paths(release: str, tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("release", "name"), RUNS)
+@pytest.mark.parametrize(("release", "name"), [run for run in RUNS if run not in REPEATED_EXPERIMENTS])
 def test_an_experiment_is_still_valid(release: str, name: str, tmp_path: Path) -> None:
     run_command(unpack(release, tmp_path), *PROGRAM, "validate", f"{name}.toml")
 
@@ -196,7 +211,8 @@ def test_a_run_is_read_and_resumed(release: str, name: str, tmp_path: Path) -> N
     exact, dispatch = find_exact_arms(tmp_path, read_manifest(run))
     rewind(run, models)
     starts = {path: path.read_bytes().partition(b"\n")[0] for path in run.glob("*/*/nodes/000.jsonl")}
-    run_command(tmp_path, *PROGRAM, "resume", run, dispatch=dispatch)
+    options = ["--no-report"] if (release, name) in RESUMED_IN_CI else []
+    run_command(tmp_path, *PROGRAM, "resume", run, *options, dispatch=dispatch)
     restarted = [path for path, header in starts.items() if not path.read_bytes().startswith(header)]
     assert (len(starts), restarted) == (len(models), [])
     after = decentral.read(run)
@@ -206,6 +222,30 @@ def test_a_run_is_read_and_resumed(release: str, name: str, tmp_path: Path) -> N
         assert np.delete(close, ROUNDING_NOISE.get(arm, []), axis=1).all(), arm
         assert arm not in exact or found.tobytes() == expected.tobytes(), f"{arm} is not bit-identical"
     assert after.summary["time_s"].equals(times)
+
+
+EXTENDABLE_ARMS = {"Matrix", "PowerGossip lr=0.01", "PowerGossip lr=0.02"}
+"""The arms of the run ``automatic`` of b7fd7f77 that have a checkpoint from which they can train longer."""
+
+
+@pytest.mark.slow
+def test_stored_checkpoints_still_suit_a_later_limit(tmp_path: Path) -> None:
+    run = unpack("b7fd7f77", tmp_path) / "automatic"
+    for entry in read_manifest(run)["jobs"]:
+        checkpoint, problems = find_latest_checkpoint(JobFolder(run / entry["folder"]), extendable=True)
+        assert problems == []
+        assert (checkpoint is not None) == (entry["arm"] in EXTENDABLE_ARMS), entry["arm"]
+
+
+@pytest.mark.exhaustive
+def test_a_stored_run_trains_for_longer(tmp_path: Path) -> None:
+    run = unpack("b7fd7f77", tmp_path) / "automatic"
+    run_command(tmp_path, *PROGRAM, "resume", run, "--set", "run.max_rounds=45", "--no-report")
+    (longer,) = tmp_path.glob("automatic-*")
+    assert {*decentral.read(longer).summary["rounds"]} == {45}
+    for entry in read_manifest(run)["jobs"]:
+        has_continued = read_header(longer / entry["folder"]) == read_header(run / entry["folder"])
+        assert has_continued == (entry["arm"] in EXTENDABLE_ARMS), entry["arm"]
 
 
 @pytest.mark.slow_repeats
@@ -249,23 +289,28 @@ def test_shared_programs_import_only_listed_names() -> None:
     assert found - {*IMPORTS["documented"]} == {*IMPORTS["mentioned"]}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @needs_shared
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_shared_run_resumes_to_its_checksums(release: str, tmp_path: Path) -> None:
+def test_a_shared_run_resumes_to_its_checksums(
+    release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = copy_shared(release, tmp_path)
     (run,) = folder.glob("cut/*")
     manifest, expected = read_manifest(run), read_checksums(release)
     assert {*expected} == {job["arm"] for job in manifest["jobs"]}
-    run_command(folder, *PROGRAM, "resume", run)
+    run_command(folder, *PROGRAM, "resume", run, "--no-report")
     assert {job["state"] for job in read_manifest(run)["jobs"]} == {"done"}
     result = decentral.read(run)
     found = {
         arm: hashlib.sha256(b"".join(x.tobytes() for x in result.models(arm, 1).values())).hexdigest()[:16]
         for arm in expected
     }
-    if (folder / "sums.py").exists():
-        assert dict(map(str.split, run_command(folder, sys.executable, "sums.py", run).splitlines())) == found
+    if (folder / "sums.py").exists():  # A new process would spend seconds on its imports.
+        monkeypatch.setattr(sys, "argv", ["sums.py", str(run)])
+        with redirect_stdout(io.StringIO()) as output:
+            runpy.run_path(str(folder / "sums.py"), run_name="__main__")
+        assert dict(map(str.split, output.getvalue().splitlines())) == found
     # Compiled training from a checkpoint is bit-identical on every CPU.
     if all(job.get("compiled") for job in manifest["jobs"]) or has_same_kernels(manifest):
         assert found == expected

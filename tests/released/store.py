@@ -3,12 +3,14 @@
     python -m tests.released.store VERSION.tar.xz [PROGRAM ...]
 
 PROGRAM is the command that starts the released version; the default is ``decentral``. The archive holds the
-documented interface, the platform, and three runs with checkpoints, logs and models:
+documented interface, the platform, and four runs with checkpoints, logs and models:
 
 * ``all``: every algorithm on the quadratic task.
 * ``own``: a custom task and a custom algorithm.
 * ``features``: the three training engines, TCP, mobility, privacy, adversaries, DiLoCo, ``node.gradient``,
   chained schedules, a learning rate per node and approximate bandwidth sharing.
+* ``automatic``: automatic checkpoints, from which a job can train for longer. Its arms cover mixing matrices,
+  client sampling, an asynchronous server, ``node.tensors``, ``time_per_step`` and an arm's own grid.
 """
 
 from __future__ import annotations
@@ -179,6 +181,53 @@ fragments.count = 4
 train.lr = [0.02, 0.02, 0.02, 0.01, 0.01, 0.01]
 network = { tcp = true, contention = "both", concurrency = "all", sharing_tolerance = 0.02 }
 """
+AUTOMATIC_EXPERIMENT = """
+name = "automatic"
+nodes = 4
+seeds = [1]
+target = 0.8
+[data]
+name = "regression_tasks:MLP"
+partition = { name = "dirichlet", alpha = 0.5 }
+[train]
+lr = 0.02
+batch = 8
+local_steps = 2
+[network]
+name = "star"
+fast_mbps = 3.0
+stragglers = 1
+[compute]
+time_per_step = 0.005
+jitter = 0.2
+[run]
+max_rounds = 40
+test_after = 10
+[checkpoint]
+auto_every_s = 0.02
+[[arm]]
+name = "Matrix"
+algorithm = "mosaic"
+fragments.count = 3
+topology = { name = "edges", path = "weights.txt", use_weights = true }
+[[arm]]
+name = "Sampled"
+algorithm = { name = "fedavg", clients = 2, deadline_s = 0.05 }
+[[arm]]
+name = "FedBuff"
+algorithm = { name = "fedbuff:FedBuff", concurrency = 3, buffer = 2 }
+[[arm]]
+name = "PowerGossip"
+algorithm = "powergossip:PowerGossip"
+topology = "ring"
+sweep = { "train.lr" = [0.01, 0.02] }
+"""
+MIXING_MATRIX = """\
+0.6 0.3 0.0 0.1
+0.1 0.6 0.3 0.0
+0.0 0.1 0.6 0.3
+0.3 0.0 0.1 0.6
+"""
 CUSTOM_MODULE = '''"""A task and an algorithm of one's own."""
 
 from dataclasses import dataclass
@@ -314,12 +363,15 @@ def main() -> None:
         "all": ALL_ALGORITHMS_EXPERIMENT + format_experiment({}, arms),
         "own": CUSTOM_EXPERIMENT,
         "features": FEATURES_EXPERIMENT,
+        "automatic": AUTOMATIC_EXPERIMENT,
     }
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         (folder / "my_file.py").write_text(CUSTOM_MODULE, encoding="utf-8")
         shutil.copy(ROOT / "tests" / "regression" / "tasks.py", folder / "regression_tasks.py")
-        shutil.copy(ROOT / "examples" / "fedprox" / "fedprox.py", folder)
+        (folder / "weights.txt").write_text(MIXING_MATRIX, encoding="utf-8")
+        for example in ("fedbuff", "fedprox", "powergossip"):
+            shutil.copy(ROOT / "examples" / example / f"{example}.py", folder)
         for name, experiment in experiments.items():
             store_run(folder, name, experiment, program)
         (folder / "runs").rmdir()
