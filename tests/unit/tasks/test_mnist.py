@@ -151,6 +151,7 @@ def test_a_wrong_download_leaves_nothing_behind(root: Path, published: Path) -> 
     assert [path.name for path in root.iterdir()] == [".fashion_mnist.lock"]
 
 
+@pytest.mark.exhaustive  # CI does not have these datasets.
 @pytest.mark.usefixtures("data_folder")
 @pytest.mark.parametrize(
     ("name", "first_labels"), [("mnist", [5, 0, 4, 1, 9]), ("fashion_mnist", [9, 0, 0, 3, 0])]

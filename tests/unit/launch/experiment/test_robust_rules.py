@@ -167,6 +167,7 @@ def test_attacks_are_computed_in_float32() -> None:
     np.testing.assert_array_equal(attack(models), models.mean(axis=0), strict=True)
 
 
+@pytest.mark.slow
 def test_krum_package_rules_give_the_expected_values() -> None:
     require_package("krum")
     assert apply_rule("krum:Krum", f=1).tolist() == [9]
