@@ -186,6 +186,7 @@ def test_a_node_that_trains_alone_is_evaluated_after_it_has_lost_its_model(tmp_p
     assert_saved_models_are_evaluated(arm, run(arm, tmp_path))
 
 
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("name", "order", "mixes"), [("Ring", "mtx", "ua"), ("Ring", "txm", "ua------"), ("Push", "txmt", "ua")]
 )

@@ -17,7 +17,7 @@ from tests.support.tiers import mark_exhaustive
 IN_CI = ("mlp", "gn_lenet", "batch_norm", "dropout")
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize("name", mark_exhaustive(HANDWRITTEN, except_for=IN_CI))
 def test_model_matches_the_plain_loop(name: str) -> None:
     assert_matches_plain_loop(name)

@@ -83,6 +83,7 @@ def test_loaded_module_reproduces_the_logged_metrics(run: FinishedRun, arm: str)
         assert (outputs.argmax(1).numpy() == y[200:]).mean() == pytest.approx(evaluations["test_acc"][node])
 
 
+@pytest.mark.slow
 def test_task_with_different_settings_refuses_to_load_the_models(run: FinishedRun) -> None:
     from module_of_run import TASK
 

@@ -90,6 +90,7 @@ def test_the_lowest_value_wins_if_lower_is_better(tmp_path: Path) -> None:
 UNTRUSTWORTHY = {("poor", 1): {"verdict": "not trustworthy", "reasons": []}}
 
 
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("other", "spec", "reason"),
     [
@@ -248,6 +249,7 @@ def test_the_report_and_the_paper_mark_the_same_winners_in_each_scenario(tmp_pat
     assert results.summary.loc[["a 8", "b 16"], "time_ratio_high"].tolist() == [1, 1]
 
 
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("key", "best", "other", "warns"),
     [

@@ -484,6 +484,7 @@ INTERVAL_CASES: dict[str, tuple[Curves, str]] = {
 }
 
 
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("scores", "sentence"), INTERVAL_CASES.values(), ids=INTERVAL_CASES)
 def test_headline_gives_the_interval_between_evaluations(run: Run, scores: Curves, sentence: str) -> None:
     assert build_headline(with_curves(run, scores)) == sentence

@@ -127,6 +127,7 @@ def hugging_face(columns: dict[str, Any]) -> Any:
     return datasets.Dataset.from_dict(columns)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # that library's warnings are not under test
 @pytest.mark.parametrize("kind", [FakeHuggingFaceDataset, hugging_face])
 def test_hugging_face_transforms_and_formats_are_applied(kind: Callable[..., Any]) -> None:
