@@ -20,6 +20,7 @@ from decentral.node.node import Node, split_steps
 from decentral.node.queues import Counters
 from decentral.node.round_schedule import Schedule, TimeIsUp
 from decentral.seeding import Seeds
+from decentral.training.gradients import StepSettings
 from tests.support.scripted_nodes import InlineEmulation, network
 
 FRESH_MODEL = -10.0
@@ -32,6 +33,9 @@ class CountingLearner:
     def train(self, steps, rng, poll=None):
         self.x += steps
         return 0.0
+
+    def learning_rate(self, step, now_ns):
+        return 1 / (1 + step)
 
 
 class RecordingLog:
@@ -56,10 +60,10 @@ class RecordingLog:
             self.curve.append((self.now_ns() if at_ns is None else at_ns, x.item()))
 
 
-def play(*algorithms, synchronous=False, pace=None, has_server=False, local_steps=1, **schedule):
+def play(*algorithms, synchronous=False, pace=None, has_server=False, local_steps=1, steps=None, **schedule):
     """Run one algorithm per node, and return node 0 and its log. Node i starts with the model 1000 i.
 
-    ``pace`` applies to node 0. A server comes last.
+    ``pace`` applies to node 0, and ``steps`` are the ``StepSettings``. A server comes last.
     """
     schedule = Schedule(**{"max_rounds": None, "test_after": 1, **schedule})
     links = network(max(2, len(algorithms)), latency_ns=6)
@@ -78,6 +82,7 @@ def play(*algorithms, synchronous=False, pace=None, has_server=False, local_step
             communicator=communicator,
             durations=lambda round_: 100,
             local_steps=local_steps,
+            step_settings=steps,
             schedule=schedule,
             synchronous=synchronous,
             traffic=Counters(),
@@ -276,6 +281,19 @@ def test_offline_node_finishes_its_round_only_if_it_keeps_its_model(returns_with
     assert node.finished == rounds
 
 
+def test_node_that_loses_its_model_while_it_waits_averages_with_its_new_model():
+    """Node 0 trains until 100, is offline from 120 to 150, and gets the other model at 310."""
+
+    def send_late(node):
+        for t in node.rounds():
+            node.wait(300e-9)
+            node.exchange(t, [(0, node.model_message(t, node.x))], [(0, 0)])
+
+    pace = offline(120, 150, "fresh")
+    node, _ = play(train_and_average, send_late, synchronous=True, pace=pace, max_rounds=1)
+    assert node.x.item() == (FRESH_MODEL + 1000) / 2
+
+
 def test_node_is_offline_from_the_start_of_a_period_until_just_before_its_end():
     availability = Availability([None, offline(10, 20)])
     assert [availability.list_online(at_ns) for at_ns in (9, 10, 19, 20)] == [[0, 1], [0], [0], [0, 1]]
@@ -355,6 +373,24 @@ def test_listening_ends_at_its_deadline_or_at_the_limit(until_ns, limit_ns, end_
 
     node, _ = play(listen, idle, has_server=True, max_rounds=1, limit_ns=limit_ns)
     assert (node.now_ns, node.finished) == (end_ns, rounds)
+
+
+def test_schedule_of_a_client_follows_the_round_of_an_asynchronous_server():
+    """In the server's round 3, a client with 4 local steps per round is at step 12."""
+    rates = []
+
+    def listen(node):
+        for _ in node.rounds():
+            node.listen()
+            rates.append(node.lr)
+
+    def send_round_three(server):
+        server.send([(0, server.model_message(3, server.x))])
+        idle(server)
+
+    scheduled = StepSettings(lr=1.0, batch=1, scheduled=True)
+    play(listen, send_round_three, has_server=True, local_steps=4, steps=scheduled, max_rounds=1)
+    assert rates == [1 / 13]
 
 
 @pytest.mark.parametrize(("timeout_s", "model"), [(None, 500), (16e-9, 500), (15e-9, 0)])

@@ -131,6 +131,15 @@ def test_default_target_is_90_percent_of_the_best_improvement(tmp_path: Path, in
     assert find_target(swapped) == find_target(faster) == target
 
 
+def test_default_target_ignores_centralized_training(run: Run) -> None:
+    """The better arm, which has the level 0.7, is declared centralized. The other arm has the level 0.65."""
+    network = replace(run.network, headers={("mosaic", 1): {"server": "centralized"}})
+    first_seed = run.evaluations[run.evaluations["seed"] == 1]
+    target = find_target(replace(run, network=network, evaluations=first_seed, resolved={}))
+    assert target is not None
+    assert target.value == pytest.approx(0.9 * 0.65 * (1 - math.exp(-3)), abs=1e-3)
+
+
 def test_wall_clock_evaluation_just_after_the_start_counts_as_initial(tmp_path: Path) -> None:
     folder = SyntheticRun(seeds=(1,), clock="wall").write(tmp_path / "run")
     expected = find_target(read_run(folder))

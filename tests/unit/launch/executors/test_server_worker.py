@@ -31,3 +31,13 @@ def test_job_continues_without_a_node_but_not_without_the_server() -> None:
     supervisor.exited(4, -9)
     assert (supervisor.state, [*supervisor.lost]) == ("failed", [0])
     assert str(supervisor.cause).startswith("the server on host h ")
+
+
+def test_server_does_not_count_towards_the_two_nodes_that_a_job_needs() -> None:
+    supervisor = Supervisor(dict.fromkeys(range(6), "h"), max_rounds=5, tolerate_losses=True, server=3)
+    for worker in range(6):
+        supervisor.ready(worker)
+    supervisor.exited(0, -9)
+    assert supervisor.state == "running"
+    supervisor.exited(1, -9)
+    assert str(supervisor.cause).endswith("2 of 3 nodes are lost, and a job needs at least 2")
