@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from decentral.results.privacy import build_privacy_table
 from decentral.results.privacy_accountant import describe_guarantees, epsilon
 from decentral.results.read import read_run
 from tests.support.harness import make_algorithm_arm, run, write_and_load_experiment
+from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 NOISE = {"measures": [], "noise": 10.0, "clip_norm": 0.5, "delta": 1e-5}
 EXPERIMENT = """
@@ -95,6 +97,14 @@ def test_epsilon_handles_extreme_inputs() -> None:
     assert epsilon(1e-3, 0, 1e-300) == 0
     assert epsilon(1e-100, 1, 1e-5) == pytest.approx(2e200)  # mu^2 / 2
     assert epsilon(5e-324, 1, 1e-5) == math.inf
+
+
+def test_the_guarantee_is_that_of_the_node_with_the_most_updates(tmp_path: Path) -> None:
+    """Three updates give the epsilon 1.33, as in the test against dp-accounting."""
+    noisy = SyntheticArm(name="noisy", rounds=5, settings={"privacy": NOISE, "train": {}})
+    finished = read_run(SyntheticRun(arms=(noisy,), seeds=(1,)).write(tmp_path / "run"))
+    uneven = replace(finished, ends=finished.ends.assign(noisy_updates=[1, 3, 2, 1]))
+    assert describe_guarantees(uneven) == {"noisy": "epsilon 1.33 at delta 1e-05"}
 
 
 def count_updates(arm: Arm, folder: Path) -> int:
