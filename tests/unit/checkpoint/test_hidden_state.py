@@ -299,6 +299,19 @@ def test_other_modules_of_the_user_are_inspected(load, source, phrase):
     assert run_algorithm(load(source).A()).found[-1] == phrase
 
 
+@pytest.mark.parametrize(
+    ("source", "phrase"),
+    [
+        (case("a[0].append(t)", before="a = np.array([[], None], dtype=object)"), "the variable a"),
+        (case("pass", before="b = []\nnode.keep(d={'a': b, 'b': b})"), SHARED.format("d")),
+        (case("t < 0 and node.x.normal_()"), RANDOM),
+    ],
+    ids=["array of objects", "values of a dict", "random tensor method"],
+)
+def test_state_inside_containers_and_tensor_methods_is_found(load, source, phrase):
+    assert run_algorithm(load(source).A()).found[-1] == phrase
+
+
 def test_an_installed_algorithm_is_inspected(load):
     module = load(HIDDEN["global in method"][0])
     module.__file__ = "/lib/site-packages/user_algorithm.py"

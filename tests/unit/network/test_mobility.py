@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from math import pi, sqrt
 from pathlib import Path as FilePath
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -442,3 +443,16 @@ def test_absurd_waypoints_are_refused_before_they_are_drawn() -> None:
         Waypoint(range_m=1.0, area_m=(1e-300, 1e-300))
     with pytest.raises(ConfigError, match="too many"):
         Waypoint(range_m=1.0, area_m=(10.0, 10.0)).paths(4, Seeds(1), 1e9)
+
+
+def test_first_trip_is_accepted_in_proportion_to_its_duration() -> None:
+    """With its pause, the longest trip takes 55 s. The two candidates take 7.5 s and 17.5 s at 2 m/s."""
+    rejected = [0, 0, 0.1, 0.1, 7.6 / 55]
+    accepted = [0, 0, 0.5, 0.5, 17.4 / 55]
+    elapsed_fraction = 0.4
+    rng = Mock(uniform=lambda low, high: 2.0)
+    rng.random.side_effect = [*rejected, *accepted, elapsed_fraction, 0.5, 1.0]
+    model = Waypoint(range_m=1.0, area_m=(30.0, 40.0), speed_mps=(1.0, 5.0), pause_s=5.0)
+    (path,) = model.paths(1, Mock(rng=lambda *_: rng), 11.0)
+    expected = [(-7, 0, 0), (5.5, 15, 20), (10.5, 15, 20), (20.5, 15, 40), (25.5, 15, 40)]
+    np.testing.assert_allclose(path.points, expected)

@@ -26,3 +26,12 @@ def test_server_without_settings_gets_the_medians_of_the_nodes():
     assert connected.downlink_bps[3] == 4 * BYTE_PER_NS
     assert connected.latency_ns[:3, 3].tolist() == [1, 3, 5]
     assert connected.latency_ns[3, :3].tolist() == [3, 1, 2]
+
+
+def test_pairwise_limits_to_the_server_leave_out_the_nodes_on_the_same_host():
+    pair = np.array([[9, 9, 1, 2], [9, 9, 3, 4], [5, 6, 9, 7], [8, 2, 1, 9]])
+    nodes = network(4, pair=pair, hosts=["a", "a", "b", "c"])
+    connected = Server.from_settings(ServerLink(), nodes).connect(nodes)
+    assert (connected.pair_bps[:4, 4] / BYTE_PER_NS).tolist() == [2, 4, 6, 2]
+    assert (connected.pair_bps[4, :4] / BYTE_PER_NS).tolist() == [8, 6, 1, 4]
+    assert not connected.same_host[4, :4].any()

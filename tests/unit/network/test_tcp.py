@@ -264,3 +264,19 @@ def test_links_resume_from_a_checkpoint(model: Any, steps: int) -> None:
         assert resumed.next_event() == links.next_event()
         assert resumed.step() == links.step()
     assert resumed.next_event()[0] == INFINITE_NS
+
+
+@pytest.mark.parametrize(("extra_bits", "idle_ms"), [(0, [20 + 10, 40 + 30]), (1, [20 + 10, 40 + 30 + 10])])
+def test_slow_start_waits_after_every_window_but_the_last(extra_bits: int, idle_ms: list[int]) -> None:
+    """The first three windows take 10, 20 and 40 ms to send. A round trip takes 30 or 50 ms."""
+    first_bits = 10 * 1514 * 8
+    bps = np.full(2, 100.0 * first_bits)
+    idle_ns = tcp.slow_start_ns(7 * first_bits + extra_bits, bps, np.array([30, 50]) * MS)
+    assert (idle_ns / MS).tolist() == idle_ms
+
+
+@pytest.mark.parametrize(("nbytes", "waits"), [(0, 0), (2 * 1448, 1), (2 * 1448 + 1, 2)])
+def test_fixed_window_waits_after_every_window_but_the_last(nbytes: int, waits: int) -> None:
+    """A window of one packet takes 10 ms to send. A round trip takes 5 or 30 ms."""
+    idle_ns = tcp.window_wait_ns(nbytes, 1448, np.full(2, 100.0 * 1514 * 8), np.array([5, 30]) * MS)
+    assert (idle_ns / MS).tolist() == [0, 20 * waits]

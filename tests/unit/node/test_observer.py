@@ -228,3 +228,37 @@ def test_outdated_snapshots_are_released() -> None:
         for node in range(2):
             observer.add(snapshot_at(node, 5 * t, float(t), 1.0))
         assert sum(map(len, observer._by_node.values())) <= 4
+
+
+def test_snapshots_from_after_the_time_of_a_loss_do_not_count() -> None:
+    """Node 1 had run ahead to 3 s when it was lost at 1 s."""
+    observer, _, recorder = make_observer(2, GRID)
+    for t in range(4):
+        observer.add(snapshot_at(1, t, t, 100.0))
+    observer.lose(1, 1_000_000_000)
+    for t in range(4):
+        observer.add(snapshot_at(0, t, t, 0.0))
+    assert intermediate_evaluations(recorder) == [(0, 0, 50), (5, 1, 50), (10, 2, 0)]
+
+
+def test_consensus_distance_leaves_out_the_entries_that_stay_on_the_nodes() -> None:
+    recorder = MemoryRecorder()
+    observer = Observer(nodes=range(2), evaluation=SumEvaluator(), recorder=recorder, d=1)
+    observer.add(snapshot(0, 3, [0, 0], Kind.FINAL))
+    observer.add(snapshot(1, 7, [4, 100], Kind.FINAL))
+    assert recorder.events[0].items() >= {"round": 7, "consensus": 2, "test_loss": 52}.items()
+
+
+def test_privacy_attacks_run_only_on_the_models_of_honest_nodes() -> None:
+    """The last value of an observed model is its owner. Node 2 is an adversary."""
+
+    def attack(x: FloatArray, *, owner: int, seen_by: int) -> dict[str, float]:
+        return {"auc": x.item() + 10 * owner + 100 * seen_by}
+
+    recorder = MemoryRecorder()
+    observer = Observer(nodes=[1, 3], evaluation=SumEvaluator(), recorder=recorder, leakage=attack)
+    for owner in (1, 2):
+        observer.add(snapshot(3, 4, [5, owner], Kind.SEEN, time_ns=2_000_000_000))
+    assert recorder.events == [
+        {"event": "leakage", "node": 3, "owner": 1, "round": 4, "time_s": 2, "auc": 315}
+    ]

@@ -412,3 +412,17 @@ def test_every_reconnection_is_closed(fleet: Fleet) -> None:
     fleet.executor.close()
     fleet.reconnections["a"].close.assert_called_once()
     assert fleet.agents["b"].is_closed
+
+
+@pytest.mark.parametrize(
+    ("clock", "exit_code", "is_checked"),
+    [("wall", 0, True), ("wall", 4, True), ("wall", 5, True), ("wall", 3, False), ("virtual", 0, False)],
+)
+def test_timing_is_checked_for_every_real_time_job_that_has_run(
+    clock: str, exit_code: int, is_checked: bool, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster, "check_wall_clock_fidelity", lambda job, lost: ["too slow"])
+    fleet.start(recovers=False)
+    fleet.start_job(run={"clock": clock})
+    fleet.loops[-1].end("failed" if exit_code else "done", exit_code=exit_code)
+    assert fleet.wait_for_outcome().distrust == (("too slow",) if is_checked else ())

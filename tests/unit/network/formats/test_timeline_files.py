@@ -299,3 +299,26 @@ def test_conditions_in_any_order_equal_a_scan(spans, visits, data):
         ]
         pace = timeline.compute_schedule(0)
         assert (0 if pace is None else pace.away_ns(now * 10**9, (now + 1) * 10**9)) == (0 in away) * 10**9
+
+
+def test_time_factor_scales_contacts_before_the_time_limit_applies(read):
+    timeline = read("a,b,start,end\n1,2,10,20\n2,4,30,30\n1,4,38,50\n2,4,40,50\n", 20.0, time_factor=0.5)
+    assert [uncut_links(timeline, time_s) for time_s in (4, 5, 10, 20)] == [[], [(0, 1)], [], [(0, 3)]]
+
+
+def test_contact_lasts_while_any_interface_is_up(read):
+    timeline = read("1 CONN 0 1 up wifi\n2 CONN 1 0 up radio\n3 CONN 1 0 down wifi\n4 CONN 0 1 down radio\n")
+    assert [uncut_links(timeline, time_s) for time_s in (1, 3, 4)] == [[(0, 1)], [(0, 1)], []]
+
+
+def test_nodes_of_the_entry_apply_only_to_the_rows_without_nodes(read):
+    timeline = read("from_s,until_s,nodes,rate_mbps\n1,2,0,5\n1,2,,7\n", nodes=[2], time_factor=3.0)
+    assert [mbps(timeline, 5, node) for node in range(3)] == [5, 100, 7]
+    assert timeline.changes_ns == [3 * 10**9, 6 * 10**9]
+
+
+def test_faster_mahimahi_trace_repeats_until_the_time_limit(read):
+    """The trace has 2 packets in its first 100 ms and 1 in the next 200 ms. A packet has 12,000 bits."""
+    timeline = read("50\n100\n300\n", 3.0, time_factor=0.5)
+    rates = [mbps(timeline, time_s) for time_s in (0, 0.05, 2.85, 2.99, 3)]
+    assert rates == pytest.approx([0.24, 0.06, 0.24, 0.06, 0.12])
