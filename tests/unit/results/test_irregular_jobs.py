@@ -9,8 +9,8 @@ import pandas as pd
 import pytest
 
 from decentral.results import idle_rounds, read, server_model, servers
+from tests.support.hand_made_runs import NAN, assert_columns, make_job, make_network, make_run, make_table
 from tests.support.synthetic_run import write_lines
-from tests.unit.results.hand_made import NAN, assert_columns, make_job, make_network, make_run, make_table
 
 HEADER = {"event": "header", "v": 1, "metric": "acc", "higher_is_better": True}
 

@@ -9,7 +9,7 @@ import pytest
 
 from decentral.results import compare, headline, tables, target_levels, winners
 from decentral.results.read import Metric
-from tests.unit.results.hand_made import (
+from tests.support.hand_made_runs import (
     INF,
     NAN,
     RMSE,

@@ -19,7 +19,7 @@ from decentral.results import (
 from decentral.results.arm_conditions import Conditions, find_differences
 from decentral.results.quantities import DASH
 from decentral.results.read import Metric
-from tests.unit.results.hand_made import (
+from tests.support.hand_made_runs import (
     INF,
     NAN,
     list_arms,

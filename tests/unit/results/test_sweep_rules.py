@@ -9,7 +9,7 @@ import pytest
 
 from decentral.errors import RunFailed
 from decentral.results import compare, headline, scenarios, sweeps, winners
-from tests.unit.results.hand_made import (
+from tests.support.hand_made_runs import (
     ARM_NAMES,
     INF,
     NAN,

@@ -11,7 +11,7 @@ import pytest
 
 from decentral.results import compare, curves, export, metrics, recorded, tables
 from decentral.results.read import JOB, NODE
-from tests.unit.results.hand_made import (
+from tests.support.hand_made_runs import (
     INF,
     NAN,
     RMSE,
