@@ -94,19 +94,20 @@ def processes_need_linux() -> Iterator[None]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark all cases of a ``slow_repeats`` test as ``slow``, except the first that CI runs.
+    """Move all but the first case of a ``slow_repeats`` or ``exhaustive_repeats`` test to that tier.
 
     Outside Linux, also skip the tests that need Linux.
     """
     if not systems.IS_LINUX:
         systems.skip_linux_tests(items)
-    seen = set()
-    for item in items:
-        if item.get_closest_marker("slow_repeats") and not item.get_closest_marker("exhaustive"):
-            test = item.nodeid.partition("[")[0]
-            if test in seen:
-                item.add_marker(pytest.mark.slow)
-            seen.add(test)
+    for tier in ("exhaustive", "slow"):
+        seen = set()
+        for item in items:
+            if item.get_closest_marker(f"{tier}_repeats") and not item.get_closest_marker("exhaustive"):
+                test = item.nodeid.partition("[")[0]
+                if test in seen:
+                    item.add_marker(tier)
+                seen.add(test)
 
 
 def pytest_collection_finish() -> None:

@@ -39,7 +39,7 @@ from tests.support.asynchronous_arms import (
     make_network_arm,
     star,
 )
-from tests.support.builtin_algorithms import NOISE, each_algorithm
+from tests.support.builtin_algorithms import ALGORITHMS, NOISE, each_algorithm
 from tests.support.harness import Result, arm, make_algorithm_arm, run
 from tests.support.resumed_runs import read_reproducible_output
 
@@ -133,10 +133,9 @@ def test_equal_models_stay_equal_without_training(name: str, tmp_path: Path) -> 
 
 
 @pytest.mark.slow_repeats
-@each_algorithm
+@pytest.mark.parametrize("name", [name for name in ALGORITHMS if name not in ("topk", "alone")])
 def test_models_reach_consensus_without_training(name: str, tmp_path: Path) -> None:
-    if name in ("topk", "alone"):
-        pytest.skip("this algorithm sends nothing without training")
+    """The two algorithms that are left out send nothing without training."""
     rounds = {"max_rounds": 30, "test_after": 10, "init": "independent"}
     distances = get_metric_values(
         run(make_algorithm_arm(name, train={"lr": 0.0}, run=rounds), tmp_path), "consensus"

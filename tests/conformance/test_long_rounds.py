@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.support.harness import arm, run
+from tests.support.tiers import FULL
 
 GRAPH = {"name": "regular", "settings": {"degree": 4}}
 # Each algorithm is configured to send about as much as Epidemic Learning does on this graph.
@@ -74,7 +75,7 @@ TASKS: dict[str, tuple[dict[str, Any], float, float]] = {
 @pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
 @pytest.mark.usefixtures("data_folder")
-@pytest.mark.parametrize("task", TASKS)
+@pytest.mark.parametrize("task", TASKS if FULL else ["movielens"])
 def test_no_algorithm_diverges(task: str, tmp_path: Path) -> None:
     tables, untrained, allowed_gap = TASKS[task]
     metrics = {name: run_and_evaluate(name, tmp_path / name, **tables) for name in ALGORITHMS}

@@ -22,10 +22,11 @@ from decentral.node.communicator import Incoming
 from decentral.results.metrics import aggregate_by_round
 from decentral.results.read import read_run
 from decentral.results.report import describe_lost_nodes
-from tests.support.builtin_algorithms import each_algorithm
+from tests.support.builtin_algorithms import ALGORITHMS
 from tests.support.harness import run_for_outcome
 from tests.support.node_losses import ROUNDS, assert_survivors_finished, make_fault_tolerant_arm
 from tests.support.scripted_nodes import RandomOrderScheduler
+from tests.support.tiers import mark_exhaustive
 
 NODES = 8
 
@@ -72,7 +73,9 @@ def fate(monkeypatch: pytest.MonkeyPatch) -> CrashSchedule:
 
 
 @pytest.mark.slow
-@each_algorithm
+@pytest.mark.parametrize(
+    "name", mark_exhaustive(ALGORITHMS, except_for=["mosaic", "divshare", "adpsgd", "swift", "fedavg"])
+)
 def test_run_continues_after_nodes_crash_at_random_points(
     name: str, fate: CrashSchedule, tmp_path: Path
 ) -> None:
@@ -96,7 +99,7 @@ def test_run_continues_after_nodes_crash_at_random_points(
     assert (total["dropped_lost_node"] > 0) == (name != "alone")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_lost_node_does_not_count_in_tracked_gradients(fate: CrashSchedule, tmp_path: Path) -> None:
     """The surviving nodes converge to the optimum of their own samples."""
     one_row_each = {"name": "quadratic", "settings": {"rows": NODES}, "partition": {"name": "iid"}}

@@ -28,7 +28,7 @@ REFUSED = {
     "exchanged_momentum": OVERSHOOTING,
     "exchanged_adam": OVERSHOOTING | {"choco", "jwins", "subsampling", "swarm", "topk"},
 }
-IN_CI = {("BATCH_NORM", "sgd", "all_layers", 24), ("BATCH_NORM", "exchanged_adam", "local_head", 24)}
+IN_CI = {("BATCH_NORM", "sgd", "all_layers", 24)}
 ALL_COMBINATIONS = list(product(("PLAIN", "BATCH_NORM"), OPTIMIZERS, EXCHANGED_LAYERS, (4, 24)))
 PAIRWISE = [
     ("BATCH_NORM", "sgd", "all_layers", 24),

@@ -14,6 +14,7 @@ from tests.differential.runs import run_experiment
 from tests.differential.zoo.diverging import CASES
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_nan_weights_are_reported_as_diverged(name: str, tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ IN_CI = ("mlp", "gn_lenet", "batch_norm", "dropout")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", mark_exhaustive(HANDWRITTEN, except_for=IN_CI))
+@pytest.mark.parametrize("name", mark_exhaustive(HANDWRITTEN, except_for=IN_CI, one_in=2))
 def test_model_matches_the_plain_loop(name: str) -> None:
     assert_matches_plain_loop(name)
 

@@ -218,6 +218,7 @@ def test_example_without_one_of_its_terms_differs_from_the_reference(
     assert measure_error(inline, f"{name}_{number}", name) > 100 * TOLERANCE
 
 
+@pytest.mark.exhaustive
 @pytest.mark.linux
 def test_processes_give_the_same_bits(folder: Path, inline: Any) -> None:
     run = run_arms(folder, [describe_arm(name, name) for name in EXAMPLES], "processes")

@@ -131,7 +131,7 @@ def test_agent_starts_in_the_checkout(checkout: Path) -> None:
     assert len([*checkout.glob("results/runs/tiny-*/**/*.npy")]) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_inline_run_is_repeated_after_a_change_in_a_linked_folder(checkout: Path) -> None:
     (checkout / "tiny.toml").write_text(EXPERIMENT)
     command = ("-m", "decentral", "run", "tiny.toml", "--no-report", "--executor", "inline", "--reuse")

@@ -76,6 +76,7 @@ def list_reused(manifest: dict[str, Any]) -> list[bool]:
     return [job["taken_from"] is not None for job in manifest["jobs"]]
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("place", "round_", "value", "edited", "text"),
     [

@@ -155,6 +155,7 @@ def edit(file: Path, old: str, new: str) -> None:
     file.write_text(file.read_text().replace(old, new))
 
 
+@pytest.mark.exhaustive
 def test_stepping_in_a_terminal_stays_in_the_node_and_keeps_the_results(folder: Path) -> None:
     with open_terminal(folder, *INLINE, "--seeds", "1,2") as terminal:
         output = terminal.type()

@@ -146,7 +146,7 @@ def copy_without_checksums(run: Run, folder: Path) -> Path:
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_arm_has_no_mean_over_the_seeds_that_ran_to_their_end(runs: tuple[Run, Run], tmp_path: Path) -> None:
     folder, job = copy_without_checksums(runs[1], tmp_path / "run"), str(runs[1].jobs[3].folder)
     shutil.copytree(runs[0].folder / job, folder / job, dirs_exist_ok=True)

@@ -138,7 +138,7 @@ def replay_to_tracker(complete: Path, folder: Path, tracker: str, **variables: s
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_tensorboard_reads_the_curves(complete: Path, tmp_path: Path) -> None:
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     run = replay_to_tracker(complete, tmp_path, "tensorboard")
@@ -156,7 +156,7 @@ def test_tensorboard_reads_the_curves(complete: Path, tmp_path: Path) -> None:
         assert b"train.lr = 0.05" in settings.tensor_proto.string_val[0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_wandb_records_the_curves_offline(
     complete: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -53,7 +53,7 @@ def check_results(folder: Path) -> None:
     assert (folder / "accuracy.pdf").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_tutorial_works_when_followed_literally(tmp_path: Path) -> None:
     activated = {**ENVIRONMENT, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     command = ["bash", "-e", "-c", build_script()]

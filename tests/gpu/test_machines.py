@@ -22,6 +22,7 @@ def test_the_test_gpu_computes_and_refuses_like_cuda(machine: Machine) -> None:
     machine.run_python("-P", SOURCES / "check_device.py")
 
 
+@pytest.mark.exhaustive
 def test_cpu_jobs_keep_their_bits_and_do_not_start_cuda(machine: Machine) -> None:
     machine.write({"custom": ADAM, "digits": {"train.optimizer": "Adam"}})
     expected = read_jobs(machine.run("inline", STRICT_GPU="0"))
@@ -31,6 +32,7 @@ def test_cpu_jobs_keep_their_bits_and_do_not_start_cuda(machine: Machine) -> Non
     assert not [*machine.counts.iterdir()]
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_arms_of_one_run_use_their_own_devices(machine: Machine, executor: str) -> None:
     measured = {"data.name": "gpu_tasks:WAITING", "compute.time_per_round": "measured"}
@@ -91,6 +93,7 @@ def test_estimated_memory_is_close_to_the_peak(machine: Machine) -> None:
     machine.run_python(Path(__file__).with_name("check_memory.py"), "gpu.toml")
 
 
+@pytest.mark.exhaustive
 def test_lack_of_memory_names_the_key_to_change(machine: Machine) -> None:
     arms = {
         "default": {},
@@ -117,6 +120,7 @@ TASK = task(model=small, train=(np.random.default_rng().permutation(X[:48]), Y[:
 """
 
 
+@pytest.mark.exhaustive
 def test_data_that_differs_between_processes_is_refused(machine: Machine) -> None:
     (machine.folder / "unseeded.py").write_text(UNSEEDED)
     machine.write({"unseeded": {"data.name": "unseeded:TASK", "train.device": "cuda:0"}})
@@ -164,6 +168,7 @@ def test_hosts_with_and_without_a_gpu_share_a_run(machine: Machine) -> None:
     assert "round differently" not in output
 
 
+@pytest.mark.exhaustive
 def test_doctor_compares_each_gpu_with_the_cpu(machine: Machine) -> None:
     rows = [line for line in machine.call("doctor").splitlines() if "strict test GPU" in line]
     assert len(rows) == 2

@@ -141,6 +141,7 @@ def host(raylets: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> Iterator[H
             end_driver()
 
 
+@pytest.mark.exhaustive
 def test_a_node_gets_code_and_packages(host: Host, lab: Lab, tmp_path: Path) -> None:
     """Code and packages are copied to a Ray node that cannot see the launcher's."""
     host = host.model_copy(update={"folder": str(tmp_path / "node")})
@@ -151,12 +152,14 @@ def test_a_node_gets_code_and_packages(host: Host, lab: Lab, tmp_path: Path) -> 
     assert Path(place.code, "decentral", "launch", "run.sh").read_text() == "echo\n"
 
 
+@pytest.mark.exhaustive
 def test_a_program_sees_the_gpus_of_its_node(host: Host) -> None:
     """The program reserves no GPUs, because other jobs may share them."""
     with spawn(Ray().remote_command(host, ["sh", "-c", "echo $CUDA_VISIBLE_DEVICES"])) as client:
         assert client.communicate(timeout=60)[0].decode().strip() == GPUS
 
 
+@pytest.mark.exhaustive
 def test_remote_program_exits_when_its_channel_closes(host: Host) -> None:
     """This includes a program that ignores its input. Otherwise its caller would wait forever."""
     command = Ray().remote_command(host, ["sh", "-c", "echo $$; exec sleep 1000"])
@@ -168,6 +171,7 @@ def test_remote_program_exits_when_its_channel_closes(host: Host) -> None:
     wait_for("the program", lambda: not program.is_running(), EXIT_TIMEOUT_S)
 
 
+@pytest.mark.exhaustive
 def test_nothing_survives_a_killed_launcher(raylets: dict[str, int], tmp_path: Path) -> None:
     with Run(tmp_path, endless_experiment(nodes=NODES), "--ray", "auto") as run:
         run.wait_for_first_round(NODES)
@@ -194,6 +198,7 @@ def kill_last_ray_node(raylets: dict[str, int]) -> str:
     return ray_node_id
 
 
+@pytest.mark.exhaustive
 def test_a_lost_ray_node_is_the_cause(raylets: dict[str, int], tmp_path: Path) -> None:
     with Run(tmp_path, endless_experiment(nodes=NODES, on_node_failure="stop"), "--ray", "auto") as run:
         run.wait_for_first_round(NODES)

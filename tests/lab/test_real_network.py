@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 REAL = ("--set", "network=real")
 
 
+@pytest.mark.exhaustive
 def test_comparison_on_slow_links_reports_traffic_and_time_to_target(lab3: Lab, tmp_path: Path) -> None:
     """The experiment has a target, so that the summary includes the time to reach it."""
     text = "target = 0.2\nseeds = [1, 2]\n" + digits_experiment(rounds=30)

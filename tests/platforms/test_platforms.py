@@ -29,6 +29,7 @@ pytestmark = pytest.mark.timeout(2 * TIMEOUT_S)
 # On Linux, the other end-to-end tests already cover this machine.
 NATIVE = pytest.param("native", marks=pytest.mark.exhaustive if sys.platform == "linux" else pytest.mark.slow)
 MACOS = pytest.param("macos", marks=pytest.mark.slow)
+EXHAUSTIVE_MACOS = pytest.param("macos", marks=pytest.mark.exhaustive)
 WINE = pytest.param("wine", marks=pytest.mark.exhaustive)
 ARM = pytest.param("arm", marks=pytest.mark.exhaustive)
 
@@ -160,6 +161,7 @@ def test_readme_experiment_is_interrupted_and_resumed_with_the_same_models(
     check_report(run, "DivShare", "95.10", "D-PSGD", "89.17")
 
 
+@pytest.mark.parametrize("machine", [NATIVE, EXHAUSTIVE_MACOS, WINE, ARM], indirect=True)
 def test_sweep_uses_several_processes_and_is_reported_later(machine: Machine, folder: Path) -> None:
     machine.decentral(folder, "run sweep.toml --no-report --out runs")
     run = find_run(folder)
@@ -173,6 +175,7 @@ def test_sweep_uses_several_processes_and_is_reported_later(machine: Machine, fo
     check_report(run, *SWEEP_ACCURACIES)
 
 
+@pytest.mark.parametrize("machine", [NATIVE, EXHAUSTIVE_MACOS, WINE, ARM], indirect=True)
 def test_script_without_a_main_guard_runs_once(machine: Machine, folder: Path) -> None:
     options = ', executor="inline"' if machine.is_linux else ""
     (folder / "script.py").write_text(SCRIPT.format(options=options), encoding="utf-8")

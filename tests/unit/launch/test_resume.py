@@ -410,7 +410,7 @@ checkpoint = { every = 2 }
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_resume_keeps_the_training_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A run that fell back to torch keeps using torch. A run with compiled steps needs them to resume."""
 

@@ -150,6 +150,7 @@ def test_unseeded_numbers_that_do_not_affect_the_data_get_no_note(tmp_path: Path
     assert not collect_notes(load(tmp_path, "unused = torch.nn.Linear(2, 2)"))
 
 
+@pytest.mark.exhaustive
 def test_an_unseeded_split_gets_a_note_and_is_not_resumed(tmp_path: Path) -> None:
     (tmp_path / "identity_task.py").write_text(TASK.format(SPLIT))
     (tmp_path / "e.toml").write_text(EXPERIMENT + "checkpoint.every = 2")

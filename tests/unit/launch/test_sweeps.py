@@ -246,7 +246,7 @@ def test_keys_are_classified_as_scenarios_or_hyperparameters(line: str, expected
 LR_SWEEP = '"train.lr" = [0.001, 0.05]'
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_best_hyperparameter_is_reported_per_scenario(tmp_path: Path) -> None:
     """With noisy gradients, the smaller learning rate is better."""
     run_folder, _ = run_cli(tmp_path, EXPERIMENT.replace(LR_SWEEP, f'{LR_SWEEP}\n"data.noise" = [0.1, 30.0]'))
@@ -267,7 +267,7 @@ def test_best_hyperparameter_is_reported_per_scenario(tmp_path: Path) -> None:
     assert not any("data.noise that was tried" in note for note in describe_boundary_optima(results))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_common_best_value_is_reported_once_and_summary_has_swept_keys(tmp_path: Path) -> None:
     run_folder, _ = run_cli(tmp_path, EXPERIMENT.replace(LR_SWEEP, f'{LR_SWEEP}\n"nodes" = [4, 6]'))
     results = read_run(run_folder)
@@ -281,7 +281,7 @@ def test_common_best_value_is_reported_once_and_summary_has_swept_keys(tmp_path:
     assert list(table["nodes"][table["row"] == "seed"]) == list(table["sweep.nodes"][table["row"] == "seed"])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_sweep_of_scenarios_only_compares_the_arms(tmp_path: Path) -> None:
     """Isolated nodes are worse on non-IID data, and not significantly different on IID data."""
     text = EXPERIMENT.replace(LR_SWEEP, '"data.heterogeneity" = [0.0, 5.0]')
@@ -296,7 +296,7 @@ def test_sweep_of_scenarios_only_compares_the_arms(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_tuning_a_scenario_key_gives_a_note(tmp_path: Path) -> None:
     """As in the first release, tuning also chooses one value of a scenario key for each arm."""
     text = EXPERIMENT.replace(LR_SWEEP, f'{LR_SWEEP}\n"nodes" = [4, 6]') + "[tune]\nseeds = [11]\n"
@@ -332,7 +332,7 @@ def test_extended_sweep_reuses_existing_jobs(tmp_path: Path) -> None:
     assert read_models(second) == read_models(recomputed)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_changed_or_damaged_jobs_are_not_reused(tmp_path: Path) -> None:
     first, _ = run_cli(tmp_path, EXPERIMENT)
     changed, _ = run_cli(tmp_path, EXPERIMENT, "--set", "train.batch=3")
@@ -387,7 +387,7 @@ def test_changed_custom_code_or_data_prevents_reuse(tmp_path: Path, monkeypatch:
     assert reused_arms() == {"Mosaic"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_killed_tuning_can_be_resumed(tmp_path: Path) -> None:
     """The launcher is killed during tuning. The resumed run gives the models of an uninterrupted run."""
     uninterrupted, _ = run_cli(tmp_path, EXPERIMENT + TUNE, out="whole")
@@ -411,7 +411,7 @@ def test_killed_tuning_can_be_resumed(tmp_path: Path) -> None:
     assert read_models(folder) == read_models(uninterrupted)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_arm_without_the_key_is_compared_with_every_value(tmp_path: Path) -> None:
     text = EXPERIMENT.replace(LR_SWEEP, '"fragments.count" = [1, 4]').replace("[1, 2]", "[1, 2, 3]")
     run_folder, output = run_cli(

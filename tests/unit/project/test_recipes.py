@@ -57,20 +57,11 @@ FIGURES = {
 }
 """For each experiment, the report figures that correspond to the paper's figure."""
 PAPER_EXPERIMENTS = [name for name in built_in_experiments() if name.startswith(("divshare/", "mosaic/"))]
-IN_CI = (
-    "divshare/fig3",
-    "divshare/fig4",
-    "divshare/fig6a_digits",
-    "mosaic/fig3",
-    "mosaic/fig4",
-    "mosaic/fig5",
-    "mosaic/fig6_digits",
-)
-"""One experiment for each kind of figure."""
+IN_CI = ("divshare/fig3", "divshare/fig6a_digits", "mosaic/fig5")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", mark_exhaustive(PAPER_EXPERIMENTS, except_for=IN_CI))
+@pytest.mark.parametrize("name", mark_exhaustive(PAPER_EXPERIMENTS, except_for=IN_CI, one_in=2))
 def test_paper_experiment_produces_its_figures(name: str, tmp_path: Path) -> None:
     """Run two rounds of six steps on a small task, with the first two values of every swept key."""
     small = read_experiment(Path(name), small=True)

@@ -94,6 +94,7 @@ def test_axis_labels_are_not_clipped_by_long_arm_names(tmp_path: Path) -> None:
         assert 0 <= label.x0 < label.x1 <= figure.bbox.x1
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("seed_count", [1, 2, 5, 6])
 def test_two_to_five_seeds_are_drawn_individually(tmp_path: Path, seed_count: int) -> None:

@@ -297,6 +297,7 @@ def curve_of(folder: Path, step_s: float, until_s: float) -> list[float]:
     return means
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("higher", [True, False])
 @pytest.mark.parametrize("asynchronous", [True, False])

@@ -249,6 +249,7 @@ def test_the_report_and_the_paper_mark_the_same_winners_in_each_scenario(tmp_pat
     assert results.summary.loc[["a 8", "b 16"], "time_ratio_high"].tolist() == [1, 1]
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("key", "best", "other", "warns"),

@@ -147,6 +147,7 @@ def test_jobs_that_did_not_start_are_listed_as_incomplete(tmp_path: Path) -> Non
     assert [job.complete for job in run.jobs] == [True, True, False, False]
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kept_events", "arms"), [((), "*"), (("header",), "*"), (("header", "round"), "arm-0")], ids=str

@@ -81,7 +81,7 @@ def test_reporter_returns_the_terminal_summary(tmp_path: Path) -> None:
     assert (folder / "report.html").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_is_found_by_its_name_in_the_folder_of_runs(tmp_path: Path) -> None:
     SyntheticRun(seeds=(1,)).write(tmp_path / "mine")
     result = CliRunner().invoke(app, ["report", "mine", "--out", str(tmp_path)])
@@ -144,6 +144,7 @@ INCOMPLETE_RUNS: list[tuple[SyntheticRun, list[str]]] = [
 ]
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "phrases"), INCOMPLETE_RUNS, ids=[spec.state for spec, _ in INCOMPLETE_RUNS]
@@ -185,6 +186,7 @@ UNUSUAL_RUNS: dict[str, tuple[SyntheticRun, set[str]]] = {
 }
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(("spec", "figures"), UNUSUAL_RUNS.values(), ids=UNUSUAL_RUNS)
 def test_unusual_runs_are_drawn_and_reported(tmp_path: Path, spec: SyntheticRun, figures: set[str]) -> None:

@@ -15,6 +15,7 @@ from tests.support.calibration import CLAIMS, DESIGNS, INTERVALS, measure_rates
 TRIALS = 1000
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(("arms", "seeds", "evaluation"), DESIGNS)
 def test_calibration(arms, seeds, evaluation):

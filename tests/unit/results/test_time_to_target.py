@@ -499,7 +499,7 @@ def test_headline_gives_the_interval_between_evaluations(run: Run, scores: Curve
     assert build_headline(with_curves(run, scores)) == sentence
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @settings(deadline=None, max_examples=60)
 @given(
     true=st.lists(st.tuples(st.integers(1, 40), st.integers(1, 40)), min_size=1, max_size=2),

@@ -85,6 +85,7 @@ def test_gn_lenet_equals_the_plain_network() -> None:
         torch.testing.assert_close(parameter.grad, reference.grad, rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["cifar10", "cifar100"])
 def test_small_datasets_load_without_verification(small: Path, name: str) -> None:

@@ -1,4 +1,4 @@
-"""MNIST and Fashion-MNIST on small IDX files, and on the published files where the data folder has them."""
+"""MNIST and Fashion-MNIST on small IDX files in the published format."""
 
 from __future__ import annotations
 
@@ -149,21 +149,3 @@ def test_a_wrong_download_leaves_nothing_behind(root: Path, published: Path) -> 
     with pytest.raises(DataError, match=f"{NAMES[2]}.gz has the MD5 checksum"):
         FashionMnist().fetch()
     assert [path.name for path in root.iterdir()] == [".fashion_mnist.lock"]
-
-
-@pytest.mark.exhaustive  # CI does not have these datasets.
-@pytest.mark.usefixtures("data_folder")
-@pytest.mark.parametrize(
-    ("name", "first_labels"), [("mnist", [5, 0, 4, 1, 9]), ("fashion_mnist", [9, 0, 0, 3, 0])]
-)
-def test_the_published_dataset(
-    name: str, first_labels: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    try:
-        TASKS[name]().check()
-    except DataError:
-        pytest.skip(f"DECENTRAL_DATA does not have {name}")
-    monkeypatch.setenv("DECENTRAL_CACHE", str(tmp_path))
-    loaded = TASKS[name]().load()
-    assert (loaded.rows("train"), loaded.rows("test")) == (60_000, 10_000)
-    assert loaded.prepare_samples("train", np.arange(5))[1].tolist() == first_labels

@@ -246,7 +246,7 @@ def test_initial_weights_depend_on_the_seed_alone():
     assert loaded.initial(1).tolist() == first.tolist() != loaded.initial(2).tolist()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_longer_sweep_reuses_the_runs_of_a_users_model(tmp_path):
     """The trials for the new batch size must not change what identifies the earlier runs."""
     (tmp_path / "users_file.py").write_text(USERS_FILE)

@@ -49,6 +49,7 @@ def ssh_command(host: Host, remote: list[str]) -> list[str]:
     return Ssh().remote_command(host, remote)
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("shell", ["/bin/sh", "/bin/bash"])
 def test_agent_starts_from_paths_with_special_characters(

@@ -89,6 +89,7 @@ def test_equal_conditions_get_no_warning(tmp_path: Path, text: str) -> None:
     assert describe_unequal_jobs(study.jobs, study.experiment) == []
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "subject", "names"),

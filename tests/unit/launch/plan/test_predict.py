@@ -161,6 +161,7 @@ class TestFullEmulation:
 
 
 class TestExtrapolation:
+    @pytest.mark.exhaustive_repeats
     @pytest.mark.slow
     @pytest.mark.parametrize(
         "settings",
