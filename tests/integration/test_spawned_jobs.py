@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -18,6 +19,7 @@ from decentral.launch.plan.compose import compose_job
 from decentral.launch.process.signals import Interruption
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.run_folder.manifest import Job
+from decentral.launch.user_code import opened_files
 from decentral.launch.user_code.opened_files import watch_opened_files
 from tests.support.harness import SilentDisplay, arm, header, run
 from tests.support.slow_task import make_slow_data
@@ -28,8 +30,10 @@ Create: TypeAlias = Callable[..., SpawningExecutor]
 
 
 @pytest.fixture
-def create() -> Iterator[Create]:
+def create(monkeypatch: pytest.MonkeyPatch) -> Iterator[Create]:
     """A function that creates the executor for some arms."""
+    # Tests count as the user's code. Workers would refuse a job if a file that an earlier test read changes.
+    monkeypatch.setattr(opened_files, "_opened", defaultdict(set))
     with ExitStack() as stack:
         yield lambda *arms: stack.enter_context(closing(SpawningExecutor([compose_job(a, 1) for a in arms])))
 
