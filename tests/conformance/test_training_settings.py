@@ -84,6 +84,7 @@ def test_each_combination_learns_or_is_refused(*, name, task, optimizer, layers,
             assert 0.25 < ratios.min() <= ratios.max() < 4
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["choco", "subsampling", "topk"])
 def test_a_sparsifier_that_sends_everything_may_exchange_adams_state(name, tmp_path):

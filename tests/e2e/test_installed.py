@@ -140,6 +140,7 @@ def user(tmp_path: Path) -> Iterator[Environment]:
     shutil.rmtree(environment.path, ignore_errors=True)
 
 
+@pytest.mark.exhaustive
 def test_examples_and_lazy_annotations_work_on_python_3_14(user: Environment, tmp_path: Path) -> None:
     user.create(python="3.14", torch="2.10")
     constraints = tmp_path / "constraints.txt"

@@ -268,6 +268,7 @@ PRIVATE = 1
 """
 
 
+@pytest.mark.exhaustive
 def test_classes_from_a_script_are_repeated_where_possible(tmp_path: Path) -> None:
     project = tmp_path / "project"
     write_files(project, {"script.py": SCRIPT, "factor.txt": "0.5"})

@@ -83,7 +83,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_first_cause_is_named_and_other_arms_continue(tmp_path: Path) -> None:
     """The faults include a deadlock, in which one node never sends and all wait for each other."""
     experiment = (
@@ -144,6 +144,7 @@ def test_run_can_continue_without_a_killed_node(tmp_path: Path) -> None:
         assert run.metrics("*")[-1]["models"] == NODES - 1
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("interruption", ["Ctrl-C", "decentral stop"])
 @pytest.mark.slow
 def test_an_interrupted_run_keeps_its_measurements(interruption: str, tmp_path: Path) -> None:
@@ -182,7 +183,7 @@ def test_killed_launcher_leaves_no_processes_and_its_run_resumes(tmp_path: Path)
         assert run.results == expected
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_briefly_stopped_node_is_reported_and_waited_for(tmp_path: Path) -> None:
     with Run(tmp_path, endless_experiment(nodes=NODES, rounds=300)) as run:
         run.wait_for_first_round(NODES)

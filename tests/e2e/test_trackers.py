@@ -105,6 +105,7 @@ def test_run_continues_when_a_tracker_fails(tmp_path: Path) -> None:
         assert run.output.count("OSError: nobody answers") == 1
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "problem"),

@@ -129,6 +129,7 @@ assert sys.modules["method"] is method and sys.modules["utils"] is utils
     run_script(tmp_path, code)
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("imports", "helper", "others"),

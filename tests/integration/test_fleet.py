@@ -186,6 +186,7 @@ def without_h2(tmp_path: Path) -> Iterator[Callable[..., tuple[ClusterExecutor, 
     clean_up_after_killed_agent()
 
 
+@pytest.mark.exhaustive
 def test_after_the_loss_of_a_host_the_next_seed_runs_on_the_rest(without_h2: Any, tmp_path: Path) -> None:
     executor, display = without_h2()
     settings = held_arm("mosaic", tmp_path / "first")

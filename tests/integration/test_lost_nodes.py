@@ -66,6 +66,7 @@ WALL_CLOCK = {"clock": "wall", "failure_deadline_s": 0.02}
 """Wall-clock settings. The deadline is shorter than the rest of the job after a kill."""
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("clock", [{}, WALL_CLOCK], ids=["emulated", "real"])
 @pytest.mark.parametrize(
     "name",
@@ -95,6 +96,7 @@ def test_job_continues_without_killed_nodes(
             assert len(load_checkpoint(JobFolder(folder), int(path.parent.name)).workers) == NODES + 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", mark_exhaustive(["mosaic", "divshare", "adpsgd"], except_for=["adpsgd"]))
 def test_killed_nodes_on_the_real_network(name: str, tmp_path: Path) -> None:
     test_job_continues_without_killed_nodes(name, WALL_CLOCK, tmp_path, network={"name": "real"})

@@ -149,6 +149,7 @@ class Lacking(Quadratic):
 """
 
 
+@pytest.mark.exhaustive
 def test_jobs_finish_elsewhere_after_a_preflight_error_on_one_host(
     work: Callable[..., Path], tmp_path: Path
 ) -> None:

@@ -156,6 +156,7 @@ def assert_same_bits(registers, monkeypatch, rng, contraction):
         assert actual.tobytes() == expected.tobytes(), (equation, sizes, batch_size)
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(1, 4))])
 @pytest.mark.parametrize("cpu", REGISTERS)

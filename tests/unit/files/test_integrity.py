@@ -178,6 +178,7 @@ def test_summary_is_unchanged_if_models_were_deleted(run: Path, intact: Path) ->
     assert describe_damage(run) is not None
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "kind"), [(LOGS[0], "zeros in the middle"), (MODEL, "empty"), ("", "")])
 def test_resume_runs_a_damaged_job_again(run: Path, intact: Path, name: str, kind: str) -> None:

@@ -52,6 +52,7 @@ def run_teleportation(folder: Path, limit: dict[str, float]) -> Results:
     return dc.run(experiment, out=folder, executor="inline", report=False)
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"max_rounds": 7}, {"time_limit_s": 7.5}])
 def test_every_view_counts_the_rounds_of_the_job(tmp_path: Path, limit: dict[str, float]) -> None:

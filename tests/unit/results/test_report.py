@@ -287,6 +287,7 @@ def test_drawing_is_deterministic_and_leaves_rcparams_unchanged(reported: Path) 
     assert dict(mpl.rcParams) == before
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seeds", "sentence"),

@@ -42,6 +42,7 @@ def test_the_estimate_for_tcp_is_no_warning_and_is_kept_for_the_report(tmp_path:
     assert "with TCP, sending would take" in network_section
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arms", "expected"),

@@ -76,6 +76,7 @@ def test_divshare_command_line_is_converted() -> None:
     assert_valid()
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("script", "fraction", "algorithm", "count"),
