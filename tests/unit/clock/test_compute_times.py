@@ -131,3 +131,10 @@ class TestCalibrated:
         assert match_calibrated_ns(network, volume=0.5, **options, fragments=2) == 4 * MS
         assert match_calibrated_ns(network, volume=1.5, **options, fragments=2) == 12 * MS
         assert match_calibrated_ns(network, volume=7, **options, fragments=1) == 56 * MS
+
+
+@pytest.mark.parametrize(("value_bytes", "expected_ms"), [(4, 12), (2, 6), (1, 3)])
+def test_matched_time_depends_on_the_size_of_a_parameter(value_bytes: int, expected_ms: int) -> None:
+    """A node sends three models of 1,000 parameters at one byte per microsecond."""
+    model = Star(fast_mbps=8.0).build(4, SEEDS)
+    assert match_nominal_ns(model, volume=3, parameters=1000, value_bytes=value_bytes) == expected_ms * MS

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from decentral.checkpoint.replay_log import ReplayLog
 from decentral.errors import Interrupted, PreflightError
 from decentral.launch.experiment.schema import CheckpointSettings
 from decentral.launch.run_folder.checkpoints import list_checkpoint_numbers, load_checkpoint
@@ -119,6 +120,16 @@ def test_ctrl_c_during_an_automatic_checkpoint_is_not_swallowed(folder: JobFolde
     part = Mock(state=Mock(side_effect=Interrupted("stopped")))
     with pytest.raises(Interrupted):
         WorkerSaver(folder, 0, folder.network, None, part=part).save_if_possible(1)
+
+
+def test_a_node_keeps_its_log_only_up_to_the_round_that_it_will_replay(folder: JobFolder) -> None:
+    folder.network.write_bytes(b"x" * 100)
+    round_start = {"state": {"node_log": {"log_bytes": 60}, "node": {"_round": 4}}}
+    replay_log = Mock(ReplayLog, state=lambda: round_start, hidden_state=None)
+    node = WorkerSaver(folder, 0, folder.network, None, memory=replay_log)(1)
+    observer = WorkerSaver(folder, 2, folder.network, None, part=Mock(state=dict))(1)
+    assert (node.log_bytes, node.rounds) == (60, 4)
+    assert observer.log_bytes == 100
 
 
 # Obstacles
