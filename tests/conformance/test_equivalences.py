@@ -156,6 +156,7 @@ def test_gradient_tracking_converges_on_heterogeneous_data(steps: int, tmp_path:
     assert errors["dpsgd"] > 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [8, 20])
 def test_local_sgd_is_dpsgd_on_a_complete_graph(nodes: int, tmp_path: Path) -> None:
     """This also holds with more nodes than parameters. All nodes end with bit-identical models."""

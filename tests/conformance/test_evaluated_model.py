@@ -149,6 +149,7 @@ def test_update_and_apply_give_the_same_curves(name: str, order: str, mixes: str
     assert_same_curves(make_arm(name, order=order), other, tmp_path)
 
 
+@pytest.mark.slow
 def test_messages_may_be_applied_after_further_training(tmp_path: Path) -> None:
     assert_same_curves(make_arm("Ring", order="xtm"), make_arm("Ring", order="xtm", mixes="ua"), tmp_path)
 
@@ -186,7 +187,7 @@ def test_a_node_that_trains_alone_is_evaluated_after_it_has_lost_its_model(tmp_p
     assert_saved_models_are_evaluated(arm, run(arm, tmp_path))
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "order", "mixes"), [("Ring", "mtx", "ua"), ("Ring", "txm", "ua------"), ("Push", "txmt", "ua")]
 )

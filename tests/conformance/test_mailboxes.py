@@ -49,6 +49,7 @@ def make_ccs_matrix(graph: nx.Graph) -> np.ndarray[Any, np.dtype[np.float64]]:
     return matrix
 
 
+@pytest.mark.slow
 @given(st.integers(2, 14), st.floats(0.1, 1), st.integers(0, 10_000))
 def test_ccs_is_symmetric_doubly_stochastic_and_keeps_one_nth(n: int, density: float, seed: int) -> None:
     """The graphs are random and connected, with any degree distribution."""

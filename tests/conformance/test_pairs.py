@@ -257,6 +257,7 @@ def test_final_evaluation_uses_the_nodes_actual_model(name: str, tmp_path: Path)
         assert evaluation == pytest.approx(np.linalg.norm(model - optimum), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_geometric_rounds_last_as_long_as_their_steps(tmp_path: Path) -> None:
     """The compute time of a round is proportional to its random number of steps (algorithms.md 8.2)."""
     algorithm_settings = {"steps_dist": "geometric"}

@@ -199,6 +199,7 @@ def test_a_custom_copy_of_a_built_in_algorithm_has_the_same_logs(built_in, custo
     assert outputs[0] == outputs[1]
 
 
+@pytest.mark.slow
 def test_an_adaptive_attack_does_not_mix_the_exchanges_of_a_round(tmp_path, monkeypatch):
     """The attack sends -0.5 times the mean of the vectors that it knows."""
     arm = make_arm("ThreeExchanges", adversaries=ADAPTIVE_ATTACK, compute={"time_per_round": ROUND_S})

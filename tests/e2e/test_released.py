@@ -248,7 +248,7 @@ def test_a_stored_run_trains_for_longer(tmp_path: Path) -> None:
         assert has_continued == (entry["arm"] in EXTENDABLE_ARMS), entry["arm"]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), RUNS)
 def test_stored_jobs_are_done_only_while_intact(release: str, name: str, tmp_path: Path) -> None:
     run = unpack(release, tmp_path) / name

@@ -236,6 +236,7 @@ def try_accept(numbers: BatchNumbers, batch: int) -> bool:
     return True
 
 
+@pytest.mark.slow
 @given(st.integers(0, 60).flatmap(lambda n: st.permutations(range(1, n + 1))), st.data())
 def test_each_batch_is_accepted_once_in_any_order(order: list[int], data: st.DataObject) -> None:
     numbers = BatchNumbers()
@@ -277,6 +278,7 @@ INTEGER_BOUNDARIES = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(
     st.tuples(INTEGER_BOUNDARIES, INTEGER_BOUNDARIES, INTEGER_BOUNDARIES, INTEGER_BOUNDARIES),
     st.sampled_from([1, 15, 16, 4095, 4096]),

@@ -45,6 +45,7 @@ def test_decoding_fills_unsent_positions_with_the_receivers_values(part: tuple[F
     assert (own == 7).all()
 
 
+@pytest.mark.slow
 @given(sparse_vectors(), st.data())
 def test_corrupted_payload_is_rejected_or_is_a_valid_encoding(
     part: tuple[FloatArray, IntArray], data: Any

@@ -340,6 +340,7 @@ def test_file_refuses_absent_damaged_foreign_and_pickled_files(tmp_path: Path) -
             read_partition(tmp_path / name)
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
 @given(
     content=st.one_of(

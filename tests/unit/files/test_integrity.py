@@ -151,6 +151,7 @@ def test_lost_node_needs_no_complete_log_and_no_model(run: Path) -> None:
     assert describe_damage(run, checksum=None, lost=[{"node": 2}]) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("override", ["run.save_models=false", "train.lr=1e30"])
 def test_jobs_without_models_and_diverged_jobs_stay_done(tmp_path: Path, override: str) -> None:
     with np.errstate(all="ignore"):

@@ -57,6 +57,7 @@ def pipe() -> Iterator[Pipe]:
     new_pipe.close()
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(NUMBER, CONTROL_MESSAGES), max_size=5), st.binary(max_size=50), st.data())
 def test_messages_are_decoded_from_arbitrary_chunks(
     messages: list[tuple[int, Any]], noise: bytes, data: st.DataObject

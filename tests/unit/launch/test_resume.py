@@ -272,6 +272,7 @@ def test_run_that_is_active_on_another_host_is_locked(tmp_path: Path) -> None:
     FolderLock(run, exclusive=True, timeout_s=0.0).release()
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_validity_warnings_are_recorded_after_an_interruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -62,6 +62,7 @@ UNTRUSTWORTHY_FIDELITY: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 def test_fidelity_is_read_and_warnings_appear_in_the_terminal(tmp_path: Path) -> None:
     fidelity = {("mosaic", 1): UNTRUSTWORTHY_FIDELITY, ("el", 1): {"verdict": "trustworthy", "reasons": []}}
     run = read_run(SyntheticRun(seeds=(1,), clock="wall", fidelity=fidelity).write(tmp_path / "run"))

@@ -92,6 +92,7 @@ def test_a_node_that_had_ended_counts_with_its_last_model(tmp_path: Path) -> Non
     assert scored[2.5] != 0.875
 
 
+@pytest.mark.slow
 def test_interrupted_seed_does_not_affect_the_rounds_of_other_seeds(tmp_path: Path) -> None:
     for stop in ({}, {("slow nodes", 2): 6}):
         spec = SyntheticRun(arms=ARMS[:1], seeds=(1, 2), stop=stop, state="failed")

@@ -68,6 +68,7 @@ def means(results: list[dict[str, Any]], series: str) -> dict[int, float]:
     return {int(key): float(np.mean([node[series][key] for node in results])) for key in results[0][series]}
 
 
+@pytest.mark.slow
 def test_every_node_has_every_series(tmp_path: Path) -> None:
     folder = SyntheticRun(seeds=(1, 2)).write(tmp_path / "run")
     assert export_decentralizepy(folder, tmp_path / "out") == []
@@ -102,6 +103,7 @@ def test_metrics_other_than_accuracy_are_not_rescaled(tmp_path: Path) -> None:
     assert [note.partition(":")[0] for note in notes if "test_acc" in note] == ["mosaic", "el"]
 
 
+@pytest.mark.slow
 def test_the_folder_of_a_seed_has_all_arms(tmp_path: Path) -> None:
     export_decentralizepy(SyntheticRun(seeds=(1, 2)).write(tmp_path / "run"), tmp_path / "out")
     arms = sorted((tmp_path / "out" / "seed-2").iterdir())

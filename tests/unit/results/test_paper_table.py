@@ -70,6 +70,7 @@ def find_bold(results: Results, heading: str = "") -> list[int]:
     return [i for i, row in rows for key, cell in row.items() if heading in key and "<strong>" in cell]
 
 
+@pytest.mark.slow
 def test_cells_are_means_with_intervals_and_the_winner_is_bold(tmp_path: Path) -> None:
     rows, caption = parse(write(tmp_path, POOR, GOOD))
     values = 100 * (0.8 * (1 - math.exp(-3)) + np.array([0, 0.01, 0.02]))
@@ -83,6 +84,7 @@ def test_cells_are_means_with_intervals_and_the_winner_is_bold(tmp_path: Path) -
     assert "Bold marks the best value if it is significantly better" in caption
 
 
+@pytest.mark.slow
 def test_the_lowest_value_wins_if_lower_is_better(tmp_path: Path) -> None:
     assert find_bold(write(tmp_path, GOOD, POOR, metric="rmse", higher_is_better=False), "RMSE") == [1, 1]
 
@@ -90,7 +92,7 @@ def test_the_lowest_value_wins_if_lower_is_better(tmp_path: Path) -> None:
 UNTRUSTWORTHY = {("poor", 1): {"verdict": "not trustworthy", "reasons": []}}
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("other", "spec", "reason"),
     [
@@ -110,11 +112,13 @@ def test_nothing_is_bold(tmp_path: Path, other: SyntheticArm, spec: dict[str, An
     assert reason in caption
 
 
+@pytest.mark.slow
 def test_a_lead_within_the_noise_is_not_bold(tmp_path: Path) -> None:
     noisy = replace(GOOD, name="noisy", level=0.77, seed_shift=0.05)
     assert find_bold(write(tmp_path, GOOD, noisy), "Accuracy") == []
 
 
+@pytest.mark.slow
 def test_missed_targets_and_divergence_are_shown(tmp_path: Path) -> None:
     arms = POOR, replace(POOR, name="low", level=0.3), replace(GOOD, diverged=(0,))
     results = write(tmp_path, *arms, target=0.575)
@@ -125,6 +129,7 @@ def test_missed_targets_and_divergence_are_shown(tmp_path: Path) -> None:
     assert find_bold(results, "Time") == []
 
 
+@pytest.mark.slow
 def test_a_time_says_if_it_lacks_seeds(tmp_path: Path) -> None:
     rows, _ = parse(write(tmp_path, GOOD, POOR, stop={("poor", 3): 5}, state="failed"))
     assert rows[1]["Time to 50 % (s)"].endswith("(2 of 3 seeds)")
@@ -250,7 +255,7 @@ def test_the_report_and_the_paper_mark_the_same_winners_in_each_scenario(tmp_pat
 
 
 @pytest.mark.exhaustive_repeats
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "best", "other", "warns"),
     [

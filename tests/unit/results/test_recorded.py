@@ -149,12 +149,14 @@ def test_fields_are_columns_and_are_missing_where_they_were_not_recorded(tmp_pat
         results.plot("flags")
 
 
+@pytest.mark.slow
 def test_a_run_without_fields_has_no_further_columns(tmp_path: Path) -> None:
     run = record(tmp_path, lambda *_: {}).logs
     assert list(run.rounds) == ["arm", "seed", *FIELDS["round"]]
     assert "Recorded fields" not in render_report(run, [])
 
 
+@pytest.mark.slow
 def test_curves_are_means_over_nodes_and_seeds(tmp_path: Path) -> None:
     results = record(tmp_path, lambda seed, node, t: {"x": 100 * seed + node - 10 * t}, seeds=(1, 2, 3))
     means = [191.5, 181.5, 171.5, 161.5]
@@ -163,6 +165,7 @@ def test_curves_are_means_over_nodes_and_seeds(tmp_path: Path) -> None:
     assert plot(results, "x", "bytes") == [[2, 4, 6, 8], means]
 
 
+@pytest.mark.slow
 def test_a_missing_value_is_skipped_but_a_value_that_is_not_finite_leaves_no_mean(tmp_path: Path) -> None:
     values = {(1, 1): 4, (2, 1): 8, (1, 3): 1, (2, 3): math.inf, (2, 4): 5}
     results = record(tmp_path, lambda _, node, t: {"x": values[node, t]} if (node, t) in values else {})
@@ -177,6 +180,7 @@ def test_a_field_without_any_mean_is_refused_and_has_no_figure(tmp_path: Path) -
     assert list_recorded_plots(results.logs)["x"].draw(results.logs) is None
 
 
+@pytest.mark.slow
 def test_byzantine_nodes_are_left_out(tmp_path: Path) -> None:
     record(tmp_path, lambda _, node, t: {"x": node} | ({"attack": 1} if node == 3 else {}))
     edit(
@@ -206,6 +210,7 @@ def test_fast_nodes_do_not_stand_for_all_nodes(tmp_path: Path) -> None:
     assert "x axis shows time" in list_recorded_plots(run)["x"].caption
 
 
+@pytest.mark.slow
 def test_a_metric_keeps_its_name_and_the_field_gets_a_prefix(tmp_path: Path) -> None:
     results = record(tmp_path, lambda *_: {"loss": 77, "test_loss": 78})
     assert max(plot(results, "loss")[1]) < 2

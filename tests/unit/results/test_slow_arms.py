@@ -55,6 +55,7 @@ def test_asynchronous_arms_are_detected(even: Run, tmp_path: Path) -> None:
     assert find_asynchronous_arms(read_run(late.write(tmp_path / "run"))) == {"a"}
 
 
+@pytest.mark.slow
 def test_rounds_without_aggregated_messages_count_as_idle(even: Run) -> None:
     run = without_staleness(even)
     table = summarize_staleness(run).query("seed == 1").set_index("arm")

@@ -135,6 +135,7 @@ def test_uninformative_figures_are_omitted(tmp_path: Path, run: Run) -> None:
     assert not drawn_figures(idle) & NETWORK_FIGURES
 
 
+@pytest.mark.slow
 def test_target_is_drawn_and_unreached_target_is_labeled_never(run: Run) -> None:
     figure = figures.plot_time_to_target(replace(run, resolved={**run.resolved, "target": 0.62}))
     assert figure is not None

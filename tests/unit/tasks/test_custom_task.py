@@ -709,6 +709,7 @@ def test_learning_rate_sweep_is_compiled_once(monkeypatch: pytest.MonkeyPatch) -
     assert compile_spy.call_count == 1 + len(others)
 
 
+@pytest.mark.slow
 def test_cpu_without_fma_falls_back_to_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     expected, custom_task = load_task(), load_task()
     expected.compiled = False

@@ -223,6 +223,7 @@ def test_a_large_model_is_checked_where_it_is_built(
         loaded.initial(1)
 
 
+@pytest.mark.slow
 def test_a_masked_language_model_is_refused_without_torch_or_weights(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text('{"architectures": ["BertForMaskedLM"], "model_type": "bert"}')
     program = f"""

@@ -116,6 +116,7 @@ def test_steps_follow_the_batches_with_momentum_and_weight_decay() -> None:
     np.testing.assert_allclose(learner.x, x, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_gradient_noise_has_the_configured_variance() -> None:
     # With one optimum the stationary covariance solves C = (I - lr A) C (I - lr A) + lr^2 noise^2 I.
     loaded = Quadratic(d=4, heterogeneity=0.0, condition=2.0, noise=0.5).load()

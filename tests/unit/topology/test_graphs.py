@@ -41,6 +41,7 @@ def regular_sizes(draw: st.DrawFn) -> tuple[int, int]:
     return n, degree
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150)
 @given(size=regular_sizes(), seed=st.integers(0, 2**32))
 def test_regular_graphs_are_simple_and_regular(size: tuple[int, int], seed: int) -> None:
@@ -102,6 +103,7 @@ def test_a_graph_that_is_never_connected_is_refused() -> None:
         connected_regular(SEEDS, 0, (1, 1, 4, 1))
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=100)
 @given(n=st.integers(2, 20), data=st.data())
 def test_recipients_are_distinct_and_exclude_the_sender(n: int, data: st.DataObject) -> None:

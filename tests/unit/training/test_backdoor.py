@@ -141,6 +141,7 @@ def test_backdoored_model_predicts_the_target_class_on_the_trigger() -> None:
     assert metrics["taught"][1] > 0.95
 
 
+@pytest.mark.slow
 def test_batched_training_keeps_poisoned_and_clean_shards_apart() -> None:
     """With the batched engine, each node gets the same model as alone, in any order of the nodes."""
     loaded = Digits().load()
@@ -187,6 +188,7 @@ def test_median_resists_the_backdoor_better_than_the_mean(tmp_path: Path) -> Non
     assert success_rates["median"] < 0.5 * success_rates["mean"]
 
 
+@pytest.mark.slow
 def test_backdoor_metric_depends_on_the_attack_not_the_adversary_count(tmp_path: Path) -> None:
     short = {**ATTACKED, "run": {"max_rounds": 1, "test_after": 1}}
     for attack, measured in (("backdoor", True), ("wrong_labels", False)):

@@ -63,6 +63,7 @@ def train_groups(task: LoadedTorchTask, sgd: Sgd, groups: Sequence[Sequence[int]
     return [learner.x.tobytes() for learner in node_learners]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, {"momentum": 0.9, "weight_decay": 0.01}])
 def test_result_does_not_depend_on_which_nodes_are_batched_together(
     digits: LoadedTorchTask, more: dict[str, float]
@@ -73,6 +74,7 @@ def test_result_does_not_depend_on_which_nodes_are_batched_together(
     assert train_groups(digits, sgd, [[4, 0], [2, 1, 3]]) == alone
 
 
+@pytest.mark.slow
 def test_traced_step_is_bit_identical_to_the_untraced_step(
     digits: LoadedTorchTask, monkeypatch: pytest.MonkeyPatch
 ) -> None:

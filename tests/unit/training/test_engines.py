@@ -106,6 +106,7 @@ def test_a_fault_in_a_later_compiled_step_fails_the_trial(fault, named, monkeypa
     assert named in engine.reason
 
 
+@pytest.mark.slow
 def test_adam_on_a_bias_without_gradient_passes_the_trial():
     """The bias before BatchNorm has a gradient of rounding noise, which Adam scales up to full steps."""
     adam = Sgd(lr=0.01, batch=8, optimizer=TorchClass("Adam", {}))

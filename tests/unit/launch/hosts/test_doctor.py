@@ -87,6 +87,7 @@ def test_a_small_disk_is_enough_if_pip_has_the_cpu_index(
     assert bool(make_plan(look | facts).problems) is (source == "comment")
 
 
+@pytest.mark.slow
 def test_nothing_is_copied_through_srun(look: dict[str, Any]) -> None:
     (problem,) = make_plan(look, Slurm()).problems
     assert "it cannot access the code, the environment on this machine; put the checkout, Python" in problem
@@ -125,6 +126,7 @@ class TestVerdict:
         jobs = load_study_file(Path("default"), [f'data={{name = "{data}"}}']).jobs
         return list(find_problems(Findings(reports, {}, routes or {}), hosts, jobs, data_is_sent=False))
 
+    @pytest.mark.slow
     def test_problems_name_their_host(self, look: dict[str, Any]) -> None:
         assert self.find_problems(look) == []
         (memory, *_) = self.find_problems(look, memory_available=1 << 20)

@@ -266,6 +266,7 @@ class TestFiles:
         (tmp_path / "hosts.txt").write_bytes("h1\r\nh2\r\n".encode("utf-16"))
         assert cores_in(tmp_path / "hosts.txt") == [("h1", None), ("h2", None)]
 
+    @pytest.mark.slow
     @given(text=st.text() | st.lists(TOKENS).map("".join), name=st.sampled_from(["hosts", "hosts.toml"]))
     def test_any_text_gives_hosts_or_a_config_error(
         self, text: str, name: str, tmp_path_factory: pytest.TempPathFactory

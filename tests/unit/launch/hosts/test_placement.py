@@ -54,6 +54,7 @@ def assert_valid_placement(placement: Placement, n: int, host_list: list[Host]) 
     assert sorted(node for host in host_list for node in placement.nodes_on(host.name)) == list(range(n))
 
 
+@pytest.mark.slow
 @given(sizes, hosts)
 def test_hosts_get_contiguous_blocks_proportional_to_their_weights(n: int, given_hosts: list[Host]) -> None:
     assume(any(host.share for host in given_hosts))
@@ -72,6 +73,7 @@ def test_hosts_get_contiguous_blocks_proportional_to_their_weights(n: int, given
         assert all(abs(count - part) <= 1 for count, part in zip(node_counts, exact, strict=True))
 
 
+@pytest.mark.slow
 @given(nodes_with_regions(), hosts)
 def test_regions_stay_together_as_far_as_balance_allows(
     case: tuple[int, list[str]], given_hosts: list[Host]
@@ -117,6 +119,7 @@ def test_listed_nodes_are_kept_and_the_rest_are_spread_evenly(data: st.DataObjec
     assert abs(len(placement.nodes_on("a")) - len(placement.nodes_on("b"))) <= 1
 
 
+@pytest.mark.slow
 @given(nodes_with_regions(), st.data())
 def test_host_gets_exactly_the_nodes_of_its_listed_regions(
     case: tuple[int, list[str]], data: st.DataObject

@@ -197,6 +197,7 @@ class TestChild:
         assert child.returncode == 127
         assert (tmp_path / "log").read_text().endswith("/nowhere/ssh: No such file or directory\n")
 
+    @pytest.mark.slow
     def test_child_dies_with_its_parent(self, tmp_path: Path) -> None:
         """The child must die when its parent is killed, even if the child never reads its input."""
         parent = subprocess.Popen(

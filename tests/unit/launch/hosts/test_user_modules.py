@@ -129,6 +129,7 @@ def test_a_module_that_a_host_cannot_import_is_named(experiment_folder: Path) ->
         user_modules.import_user_modules(["my_parts"])
 
 
+@pytest.mark.slow
 def test_modules_are_copied_once_and_restored_if_modified_on_the_host(
     lab: Lab, experiment_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

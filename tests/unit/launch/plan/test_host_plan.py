@@ -253,6 +253,7 @@ class TestFacts:
         with_checkpoints = max(estimate_disk_bytes(job, 4) for job in jobs)
         assert self.problems(tiny, ["checkpoint.every=5"], disk_free=with_checkpoints) == []
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("degree", [2, 7])
     def test_estimate_matches_the_size_of_three_checkpoints(self, degree: int, tmp_path: Path) -> None:
         settings = arm(
