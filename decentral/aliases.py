@@ -100,8 +100,9 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
     "launch.agent.trainers": {
         "*": "launch.trainers.pool", "END_S": ":POOL_EXIT_TIMEOUT_S", "GATHER_S": ":BATCH_WAIT_S",
         "Keeper": ":TrainerPool", "ON_GPU": ":MAX_BATCHED_ON_GPU", "Trainers": ":TrainerPoolHandle",
-        "WORTH_IT": ":MIN_BATCHED_IF_BUSY",
+        "WORTH_IT": "launch.trainers.dispatch:MIN_BATCHED_IF_BUSY",
     },
+    "launch.trainers.pool": {"MIN_BATCHED_IF_BUSY": "launch.trainers.dispatch"},
     "launch.agent.workers": {
         "AT_WORK": ":BUSY_CORE_FRACTION", "Down": "launch.process.forking:ToChildT",
         "Events": "launch.process.event_loop:EventLoop", "Up": "launch.process.forking:FromChildT",

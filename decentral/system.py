@@ -50,6 +50,9 @@ CAN_RUN_AGENT = sys.platform == "linux"
 DEFINES_REFERENCE_ROUNDING = sys.platform == "linux"
 """Whether torch's AVX2 kernels here round random numbers in the way that other platforms imitate."""
 
+COUNTS_CPU_TIME_OF_CHILDREN = sys.platform != "win32"
+"""Whether ``os.times`` includes the CPU time of child processes that have ended."""
+
 HAS_STABLE_HOST_NAME = sys.platform != "darwin"
 """Whether the machine keeps its name while it runs. A Mac takes its name from the network that it joins."""
 

@@ -190,6 +190,8 @@ class InitHost(NamedTuple):
         visible_gpus: the value for ``CUDA_VISIBLE_DEVICES``, or None to keep the host's own value.
         timeout_s: after how many seconds of silence a remote host gives the launcher up.
         preload_torch: whether the trainer pool imports torch before the first job arrives.
+        cores: the most cores that the run may use on the host, or None for all.
+        memory_bytes: the most memory that the run may plan to use on the host, or None for all free memory.
     """
 
     name: str
@@ -203,6 +205,8 @@ class InitHost(NamedTuple):
     visible_gpus: str | None = None
     timeout_s: float = HEARTBEAT_TIMEOUT_S
     preload_torch: bool = False
+    cores: int | None = None
+    memory_bytes: int | None = None
 
 
 class LoadData(NamedTuple):
@@ -225,10 +229,13 @@ class ServeJob(NamedTuple):
     Attributes:
         job: the job's number.
         address: the path of the Unix socket to listen on.
-        trainers: the minimum number of CPU trainer processes. A GPU always has one trainer.
+        trainers: the number of CPU trainers that the job needs at its start. A GPU always has one trainer.
         log: the file that receives whatever the user's code prints.
         partition_path: the file in which to save each node's sample indices, or None if another host saves
             them.
+        cores: the number of cores that the trainers of all jobs may occupy, or 0 for ``trainers``.
+        max_trainers: the number of CPU trainers up to which the pool may grow.
+        workers: the number of the job's workers on this host.
     """
 
     job: int
@@ -236,6 +243,9 @@ class ServeJob(NamedTuple):
     trainers: int
     log: Path
     partition_path: Path | None
+    cores: int = 0
+    max_trainers: int = 0
+    workers: int = 0
 
 
 class ExportLearners(NamedTuple):
@@ -254,7 +264,13 @@ class RemoveJob(NamedTuple):
     job: int
 
 
-ToPool: TypeAlias = InitHost | LoadData | ExportLearners | ServeJob | RemoveJob
+class CountGpus(NamedTuple):
+    """Asks the trainer pool how many GPUs it can use. The reply is the same message with the ``count``."""
+
+    count: int = 0
+
+
+ToPool: TypeAlias = InitHost | CountGpus | LoadData | ExportLearners | ServeJob | RemoveJob
 
 
 class JobLoaded(NamedTuple):
@@ -316,7 +332,7 @@ class ExportedLearners(NamedTuple):
     file: int
 
 
-FromPool: TypeAlias = DataLoaded | ExportedLearners | Proceed | ErrorReport
+FromPool: TypeAlias = CountGpus | DataLoaded | ExportedLearners | Proceed | ErrorReport
 TO_POOL, FROM_POOL = Codec[ToPool](ToPool), Codec[FromPool](FromPool)
 
 
@@ -505,6 +521,7 @@ class LoadJob(NamedTuple):
         files: the contents of the input files, by their path on the launcher's machine. Empty if this host is
             that machine.
         inline: whether a single process runs all nodes.
+        max_trainers: the most CPU trainers that the host's cores and memory allow, for all its jobs together.
     """
 
     world: bytes
@@ -518,6 +535,7 @@ class LoadJob(NamedTuple):
     cores: int
     files: Mapping[str, bytes]
     inline: bool = False
+    max_trainers: int = 1
 
 
 class FileChunk(NamedTuple):
@@ -591,6 +609,12 @@ class HostInfo(NamedTuple):
     facts: Mapping[str, Any]
 
 
+class CpuUsed(NamedTuple):
+    """Reports the CPU time that a host's processes have used since the previous report."""
+
+    seconds: float
+
+
 class RoundDone(NamedTuple):
     """Reports that a node has finished a round, with the training loss of a recent round."""
 
@@ -629,6 +653,7 @@ class Exited(NamedTuple):
 
 FromAgent: TypeAlias = (
     HostInfo
+    | CpuUsed
     | JobLoaded
     | FileChunk
     | ErrorReport

@@ -102,6 +102,8 @@ def run(
     hosts: str | Path | None = None,
     track: str | None = None,
     report: bool = True,
+    cores: int | None = None,
+    memory: str | None = None,
 ) -> FinishedRun:
     """Run an experiment, like the command ``decentral run``, and return its results.
 
@@ -117,6 +119,8 @@ def run(
         hosts: a file that lists the machines to run on.
         track: ``tensorboard``, ``wandb`` or ``my_file:MyTracker``.
         report: whether to write a report into the run folder.
+        cores: the most cores to use on each host.
+        memory: the most memory to plan with on each host, such as ``"64GB"``.
 
     Raises:
         ConfigError: the experiment or an argument is invalid. Nothing has been started.
@@ -165,6 +169,8 @@ def run(
             hosts=found_hosts,
             report=report,
             track=track,
+            cores=cores,
+            memory=memory,
             overrides=(
                 *(word for override in overrides for word in ("--set", override)),
                 *(() if seeds is None else ("--seeds", ",".join(map(str, seeds)))),

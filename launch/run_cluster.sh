@@ -4,6 +4,7 @@
 #   launch/run_cluster.sh [EXPERIMENT] [--set key=value ...] [--seeds 1,2,3] [--out DIR]
 #                         [--executor processes|inline] [--strict] [--detach] [--dry-run [--predict]]
 #                         [--hosts FILE | --slurm | --ray ADDRESS] [--spread runs|nodes] [--send-data] [--part I/N]
+#                         [--cores N] [--memory SIZE]
 #   launch/run_cluster.sh --resume RUN [--hosts FILE | --slurm | --ray ADDRESS] [--send-data] [--strict] [--detach]
 #
 # EXPERIMENT is a file, or the name of a file in launch/experiments/. Without it, the default comparison runs.

@@ -9,6 +9,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -39,7 +40,9 @@ from decentral.launch.executors.executor import Executor
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment, arm_folder_names
 from decentral.launch.experiment.sweep import tuned_scenario_notes
+from decentral.launch.hosts.balance import get_start_order
 from decentral.launch.hosts.hosts import Hosts
+from decentral.launch.hosts.limits import MEMORY_FORMAT, limit_facts, parse_memory
 from decentral.launch.hosts.remote import ENVIRONMENT, spawn
 from decentral.launch.hosts.requirements import (
     check_facts,
@@ -144,7 +147,7 @@ class RunOptions:
         strict: whether it is an error if a job in wall-clock time cannot keep up with its emulated network.
         hosts: the hosts to run on, or None for this machine.
         spread: how to use several hosts. ``runs`` places each job on one host, and ``nodes`` splits every job
-            across the hosts. ``auto`` chooses ``runs`` where possible.
+            across the hosts. ``auto`` chooses the one that is expected to be faster.
         send_data: whether to copy this machine's datasets to hosts that have no data folder configured.
         report: whether to write a report at the end.
         reuse: whether to reuse finished jobs from other runs in ``out``. None reuses jobs only for sweeps.
@@ -159,6 +162,8 @@ class RunOptions:
         detach: whether the launcher runs in the background, where no debugger can be used.
         on_start: called with the run folder when all checks have passed, just before the jobs start. It is
             called again after a tuning. If it returns False, the run is interrupted.
+        cores: the most cores to use on each host, or None for all.
+        memory: the most memory to plan with on each host, such as ``64GB``, or None for all free memory.
     """
 
     out: Path
@@ -177,6 +182,20 @@ class RunOptions:
     detach: bool = False
     on_start: Callable[[Path], bool] = lambda run: True
     extends: Extension | None = None
+    cores: int | None = None
+    memory: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.cores is not None and (type(self.cores) is not int or self.cores < 1):
+            raise ConfigError(f"cores = {self.cores!r} is not a positive integer")
+        if self.memory is not None and parse_memory(self.memory) is None:
+            raise ConfigError(f"memory = {self.memory!r} is not {MEMORY_FORMAT}")
+        if self.hosts is not None:
+            object.__setattr__(self, "hosts", self.hosts.limit(self.cores, self.memory))
+
+    def collect_local_facts(self) -> dict[str, Any]:
+        """Return the facts of this machine, with no more than ``cores`` and ``memory``."""
+        return limit_facts(collect_local_facts(self.out), self.cores, parse_memory(self.memory))
 
 
 @dataclass(frozen=True)
@@ -538,7 +557,7 @@ def _open_session(
     with Interruption().installed() as interruption:
         inline = options.executor == "inline"
         _check_resources(specs, options, display)
-        local_facts = collect_local_facts(options.out)
+        local_facts = options.collect_local_facts()
         host_facts: HostFacts = {"localhost": local_facts}
         max_jobs: int | None
         if inline and options.hosts is None:
@@ -546,12 +565,14 @@ def _open_session(
                 max_jobs = count_local_jobs(specs, local_facts, inline=True, spawned=executor.spawns_jobs)
                 yield Session(options, display, executor, host_facts, interruption, max_jobs)
             return
+        from decentral.launch.executors.cluster import LOCALHOST
         from decentral.launch.executors.forked_agent import ForkingStarter, can_fork
 
         user_modules = find_user_modules(spec.arm for spec in specs)
         if options.hosts is None:
             starter = ForkingStarter(user_modules.folders) if can_fork() else None
-            cluster = _create_cluster(specs, starter=starter, user_modules=user_modules)
+            localhost = LOCALHOST.limit(options.cores, options.memory)
+            cluster = _create_cluster(specs, hosts=localhost, starter=starter, user_modules=user_modules)
         elif (
             cluster is None or cluster.user_modules != user_modules
         ):  # checking the user's modules may have imported more of them
@@ -573,9 +594,10 @@ def _check_resources(specs: Sequence[JobSpec], options: RunOptions, display: Pro
     inline = options.executor == "inline"
     if options.hosts is not None:
         check_hosts(specs, options.hosts, options.spread, inline=inline)
-    check_local_resources(specs, options.out, inline=inline, on_hosts=options.hosts is not None)
+    facts = options.collect_local_facts()
+    check_local_resources(specs, options.out, inline=inline, on_hosts=options.hosts is not None, facts=facts)
     if options.hosts is None:
-        for warning in warn_about_memory(specs, collect_local_facts(options.out), inline=inline):
+        for warning in warn_about_memory(specs, facts, inline=inline):
             display.show(warning)
 
 
@@ -664,10 +686,15 @@ def _run_and_report(jobs: Sequence[Job], manifest: Manifest, session: Session) -
         cores = sum(host_facts["cores"] for host_facts in session.hosts.values())
         # Run all arms with one seed before the next seed, so that every arm has a curve early.
         in_order = sorted(jobs, key=attrgetter("seed"))
+        if len(session.hosts) > 1:
+            in_order.sort(key=lambda job: get_start_order(job.spec))
         scheduler = JobScheduler(
             in_order, manifest, session.executor, session.display, cores, max_jobs=session.max_jobs
         )
         outcome = scheduler.run(session.interruption)
+        manifest.record_cpu_time(
+            session.executor.measure_cpu_s(), time.monotonic() - session.executor.start_s
+        )
         if options.strict and outcome.distrust and outcome.state == "done":
             outcome = replace(outcome, exit_code=NotTrustworthy.exit_code)
         try:

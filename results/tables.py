@@ -914,6 +914,7 @@ def list_provenance(run: Run) -> list[tuple[str, str]]:
     versions = ", ".join(f"{name} {version}" for name, version in manifest.get("versions", {}).items())
     rows += [("versions", versions or DASH)]
     rows += [("host", _describe_host(host)) for host in manifest.get("hosts", [])]
+    rows += [("cores used", text) for text in _describe_core_use(manifest)]
     if reused := Counter(job["taken_from"].partition("/")[0] for job in jobs if job.get("taken_from")):
         text = ", ".join(f"{count} from {name}" for name, count in reused.items())
         rows.append(("reused", f"{reused.total()} of {len(jobs)} jobs: {text}"))
@@ -939,6 +940,26 @@ def _format_by_host(values: Mapping[str, str], prefix: str = "") -> str:
     distinct = set(values.values())
     parts = (f"{host}: {prefix}{value or 'none'}" for host, value in values.items())
     return distinct.pop() if len(distinct) == 1 else "; ".join(parts)
+
+
+def _describe_core_use(manifest: Mapping[str, Any]) -> list[str]:
+    """Describe for each host which fraction of its cores the run has used, including all resumes."""
+    measured: dict[str, list[Mapping[str, Any]]] = {}
+    for session in (manifest, *manifest.get("resumed", ())):
+        for host in session.get("hosts", ()):
+            if host.get("wall_s"):
+                measured.setdefault(host["host"], []).append(host)
+    descriptions = []
+    for name, sessions in measured.items():
+        cpu_s = sum(each["cpu_s"] for each in sessions)
+        wall_s = sum(each["wall_s"] for each in sessions)
+        core_s = sum(each["cores"] * each["wall_s"] for each in sessions)
+        cores = round(core_s / wall_s, 1)
+        descriptions.append(
+            f"{name}: {100 * cpu_s / core_s:.0f} % of {cores:g} core{'s' * (cores != 1)} "
+            f"({cpu_s:,.0f} s of CPU time in {wall_s:,.0f} s)"
+        )
+    return descriptions
 
 
 def _describe_host(host: Mapping[str, Any]) -> str:

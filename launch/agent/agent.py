@@ -39,11 +39,12 @@ from decentral.launch.agent.launcher_connection import WATCHDOG_DELAY_S, Launche
 from decentral.launch.agent.workers import WorkerGroup, now_ms
 from decentral.launch.experiment.pickling import deserialize
 from decentral.launch.experiment.run import WorldSpec
+from decentral.launch.hosts.limits import confine_to_cores, limit_facts
 from decentral.launch.process.event_loop import EventLoop
 from decentral.launch.process.exit_diagnosis import ExitDiagnosis, was_killed
 from decentral.launch.process.failure import error_report, format_with_traceback
 from decentral.launch.process.forking import Child, fork
-from decentral.launch.process.lifecycle import create_memory_file, gc_disabled, outlive_parent
+from decentral.launch.process.lifecycle import create_memory_file, gc_disabled, measure_cpu_s, outlive_parent
 from decentral.launch.protocol import ErrorReport, FileChunk, JobLoaded
 from decentral.launch.run_folder.folder import FolderLock, JobFolder, PrivateFolder, address_table_path
 from decentral.launch.run_folder.input_files import copy_input_files
@@ -290,10 +291,17 @@ class HostedJob:
         partition_path = folder.partition if workload.n in numbers else None
         if isinstance(learning, RemoteLearning) and host.trainers is not None:
             learning.connection.job, learning.connection.address = self._number, pool_address(sockets)
-            trainers, log = min(cores, len(numbers)), folder.log(host.name)
-            host.trainers.request(
-                protocol.ServeJob(self._number, learning.connection.address, trainers, log, partition_path)
+            command = protocol.ServeJob(
+                self._number,
+                learning.connection.address,
+                trainers=min(cores, len(numbers), load_command.max_trainers),
+                log=folder.log(host.name),
+                partition_path=partition_path,
+                cores=cores,
+                max_trainers=load_command.max_trainers,
+                workers=len(numbers),
             )
+            host.trainers.request(command)
         elif (
             isinstance(learning, LocalLearning)
             and partition_path is not None
@@ -362,6 +370,7 @@ class HostedJob:
         """
         if self._collect():
             return
+        self._host.report_cpu_time()
         self.send(protocol.CloseJob())
         # Clean up only now. Removing the private folder can be slow, and the launcher need not wait for it.
         with self._host.launcher.keep_alive():
@@ -407,6 +416,7 @@ class Agent:
         self.listen: ListenAddress | None = None
         self._jobs: dict[int, HostedJob] = {}
         self._preload_torch = False
+        self._reported_cpu_s = measure_cpu_s()
 
     def serve(self) -> None:
         """Handle commands until the launcher disconnects or times out, then kill all child processes."""
@@ -435,6 +445,12 @@ class Agent:
     def remove_job(self, job: int) -> None:
         """Remove ``job`` from this host and release its resources."""
         self._jobs.pop(job).release()
+
+    def report_cpu_time(self) -> None:
+        """Tell the launcher how much CPU time this host has used. A worker counts once it has exited."""
+        cpu_s = measure_cpu_s(() if self.trainers is None else self.trainers.pids())
+        self.launcher.write(protocol.CpuUsed(max(0.0, cpu_s - self._reported_cpu_s)))
+        self._reported_cpu_s = cpu_s
 
     def _receive_commands(self) -> None:
         for job, command in self.launcher.read():
@@ -485,11 +501,14 @@ class Agent:
         if command.visible_gpus is not None:
             os.environ["CUDA_VISIBLE_DEVICES"] = command.visible_gpus
         self._preload_torch = command.preload_torch
-        if not command.inline:
-            self._start_trainer_pool()
         if command.remote:  # a local agent writes everything into the run folder
             self.base = Path(absolute_path(command.folder))
-        host_facts = collect_facts(self.base)
+        detected = collect_facts(self.base)
+        host_facts = limit_facts(detected, command.cores, command.memory_bytes)
+        if host_facts["cores"] < detected["cores"]:
+            confine_to_cores(host_facts["cores"])
+        if not command.inline:
+            self._start_trainer_pool()
         if command.remote and (warning := secure_cache(code_folder())) is not None:
             host_facts["cache_warning"] = warning
         if command.towards:
@@ -506,11 +525,13 @@ class Agent:
         with self.launcher.keep_alive():
             if self.trainers is None:
                 import_user_modules(command.modules)
-                if command.visible_gpus != "":
-                    host_facts["gpus"] = len(list_gpus())
             elif command.modules:
                 watch_opened_files()  # for the nodes, which are forked from this process
                 self.trainers.request(command)
+            # Counting imports torch. The number limits inline jobs, and divides the work among hosts.
+            needs_gpu_count = command.inline or (command.preload_torch and bool(command.towards))
+            if command.visible_gpus != "" and needs_gpu_count:
+                host_facts["gpus"] = len(list_gpus()) if self.trainers is None else self.trainers.count_gpus()
         self.launcher.write(protocol.HostInfo(host_facts))
 
 

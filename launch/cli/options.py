@@ -60,6 +60,15 @@ class OptionRule:
     repeat_on_resume: bool = False
 
 
+def _check_memory(text: str | None) -> str | None:
+    if text is not None:
+        from decentral.launch.hosts.limits import MEMORY_FORMAT, parse_memory
+
+        if parse_memory(text) is None:
+            raise typer.BadParameter(f"{text!r:.80} is not {MEMORY_FORMAT}")
+    return text
+
+
 def _declare_run_options(
     *,
     experiment: Path = typer.Argument(
@@ -105,8 +114,17 @@ def _declare_run_options(
     spread: Annotated[Spread, OptionRule(needs=HOST_OPTIONS, repeat_on_resume=True)] = typer.Option(
         "auto",
         help="How to use several hosts. 'runs' places each job (one arm with one seed) on a single host. "
-        "'nodes' splits the nodes of every job across the hosts. 'auto' chooses 'runs' if there are "
-        "at least as many jobs as hosts and the jobs fit on single hosts.",
+        "'nodes' splits the nodes of every job across the hosts. 'auto' chooses the one that is "
+        "expected to be faster.",
+    ),
+    cores: Annotated[int | None, OptionRule(repeat_on_resume=True)] = typer.Option(
+        None, metavar="N", min=1, help="Use at most this many cores on each host. Default: all."
+    ),
+    memory: Annotated[str | None, OptionRule(repeat_on_resume=True)] = typer.Option(
+        None,
+        metavar="SIZE",
+        callback=_check_memory,
+        help="Plan with at most this much memory on each host, such as 64GB. Default: all free memory.",
     ),
     send_data: Annotated[bool, OptionRule(needs=HOST_OPTIONS, repeat_on_resume=True)] = typer.Option(
         False,

@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 
 
 @handle_errors()
-@with_run_options("experiment", "overrides", "seeds", "scale", "executor", *HOST_OPTIONS, "spread")
+@with_run_options(
+    "experiment", "overrides", "seeds", "scale", "executor", *HOST_OPTIONS, "spread", "cores", "memory"
+)
 def validate(*, context: typer.Context, **_: Any) -> None:
     """Check an experiment and show its plan.
 
@@ -41,6 +43,8 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     """Check the experiment, then print what each arm would do and what each host would run."""
     from decentral.installed import RUNS
     from decentral.launch.experiment.sweep import tuned_scenario_notes
+    from decentral.launch.hosts.limits import limit_facts, parse_memory
+    from decentral.launch.hosts.spread import find_eligible_hosts
     from decentral.launch.plan.data_checks import check_with_data
     from decentral.launch.plan.engine_choice import choose_engines, describe_engines, fallback_notes
     from decentral.launch.plan.executor_choice import choose_executor, describe_default_executor
@@ -66,10 +70,11 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     from decentral.launch.plan.privacy_checks import describe_privacy
     from decentral.results.scenarios import describe_unequal_grids
 
-    executor, eligible_hosts = choose_executor(params["executor"], hosts), list[str]()
+    executor = choose_executor(params["executor"], hosts)
     check_with_data(study, executor)
     if hosts is not None:
-        eligible_hosts = check_hosts(study.jobs, hosts, params["spread"], inline=executor == "inline")
+        hosts = hosts.limit(params["cores"], params["memory"])
+        check_hosts(study.jobs, hosts, params["spread"], inline=executor == "inline")
     typer.echo(_format_title(study.experiment))
     print_table(PLAN_HEADER, plan_rows(representative_jobs(study)))
     typer.echo(PLAN_LEGEND)
@@ -96,11 +101,12 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     for line in describe_gpu_memory(study.jobs):
         typer.echo(line)
     if hosts is None:
-        facts = system.collect_local_facts(RUNS)
+        facts = limit_facts(system.collect_local_facts(RUNS), params["cores"], parse_memory(params["memory"]))
         for line in describe_memory(study.jobs, facts, inline=inline):
             typer.echo(line)
         memory_warnings = warn_about_memory(study.jobs, facts, inline=inline)
     else:
+        eligible_hosts = find_eligible_hosts(study.jobs, hosts, {}, params["spread"], inline=inline)
         _show_hosts(study, hosts, eligible_hosts, inline=inline)
     tuning_notes = [] if study.tuning is None else tuned_scenario_notes(study.experiment)
     notes = [

@@ -196,5 +196,5 @@ def _arguments_to_repeat(params: Mapping[str, Any]) -> list[str]:
     for name in REPEATED_ON_RESUME:
         value = os.path.abspath(params[name]) if name == "hosts" and params[name] else params[name]
         if value and value != RUN_OPTIONS[name].default.default:
-            arguments += [f"--{name.replace('_', '-')}", *([value] if isinstance(value, str) else [])]
+            arguments += [f"--{name.replace('_', '-')}", *([] if isinstance(value, bool) else [str(value)])]
     return arguments

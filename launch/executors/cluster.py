@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from itertools import count
+from math import ceil
 from typing import Any
 
 from decentral.errors import ConfigError, Interrupted, PreflightError, RunFailed
@@ -20,9 +20,10 @@ from decentral.launch.executors.executor import Executor, outcome_from_error, wa
 from decentral.launch.executors.job_loop import HostConsistency, JobLoop, check_wall_clock_fidelity
 from decentral.launch.executors.launcher_absence import AbsenceDetector
 from decentral.launch.experiment.run import JobSpec
+from decentral.launch.hosts.balance import choose_host, count_usable_cores, estimate_split_overhead
 from decentral.launch.hosts.hosts import DEFAULT_FOLDER, Host, Hosts
 from decentral.launch.hosts.memory import count_fitting_jobs
-from decentral.launch.hosts.placement import Placement, place_job
+from decentral.launch.hosts.placement import Placement, estimate_speeds, place_by_facts, place_job
 from decentral.launch.hosts.remote import LocalStarter
 from decentral.launch.hosts.requirements import check_job_on_hosts, estimate_host_memory
 from decentral.launch.process.signals import Interruption
@@ -37,6 +38,10 @@ _POLL_INTERVAL_S = 0.5
 """Seconds between two checks for hosts that have gone silent."""
 _FLUSH_INTERVAL_S = 0.005
 """Seconds between two attempts to send control messages that an agent has not accepted yet."""
+_TRAINING_NODES_PER_CORE = 4
+"""The nodes per core that a host gets if they mostly train. Further jobs wait for the first free host."""
+_MAX_OVERHEAD_OF_LONG_ROUNDS = 0.25
+"""The nodes of a job mostly train if its ``estimate_split_overhead`` is below this value."""
 LOCALHOST = Hosts(hosts=(Host(name="localhost", local=True),), source="this machine")
 EXIT_TIMEOUT_S = 5.0
 """Seconds that agents may take to exit after their input has closed."""
@@ -106,10 +111,16 @@ class ClusterExecutor(Executor):
         """Why the hosts have lost contact with the launcher, if they have. No job can start afterwards."""
         self._job_numbers = count(1)
         self._running: dict[int, JobLoop] = {}
+        self._turns: dict[int, int] = {}
+        """The turn of each running job, for ``place_by_facts``."""
+        self._cpu_s = {host.name: 0.0 for host in hosts.hosts}
 
     @property
     def was_launcher_absent(self) -> bool:
         return self._absence_cause is not None
+
+    def measure_cpu_s(self) -> Mapping[str, float]:
+        return self._cpu_s
 
     def start_early(self) -> None:
         """Begin to start each host's agent process in the background, so that ``start`` takes less time.
@@ -149,6 +160,8 @@ class ClusterExecutor(Executor):
                 raise
         if interruption is not None and interruption.count:
             raise Interrupted("interrupted by the user")
+        if not any(self._cpu_s.values()):  # Copying the software to the hosts does not count.
+            self.start_s = time.monotonic()
         for connection in self._connections.values():
             self._initialize(connection)
         if remote := [connection for connection in self._connections.values() if connection.remote]:
@@ -177,6 +190,8 @@ class ClusterExecutor(Executor):
                 visible_gpus=host.visible_gpus if self._use_gpus else "",
                 timeout_s=self._timeout_s,
                 preload_torch=self._preload_torch,
+                cores=host.cores,
+                memory_bytes=host.memory_bytes,
             )
         )
 
@@ -263,14 +278,22 @@ class ClusterExecutor(Executor):
         placement = place_job(spec, self._hosts.only(name), {name: facts["cores"]})
         cores = placement.cores[name] or 1
         by_cores = self._jobs_to_fill_cores(cores, n)
-        memory = estimate_host_memory(spec, placement, name, inline=self._inline)
-        by_memory = count_fitting_jobs([memory], facts["memory_available"])
+        free_bytes = facts["memory_available"]
+        memory = estimate_host_memory(spec, placement, name, inline=self._inline, free_bytes=free_bytes)
+        by_memory = count_fitting_jobs([memory], free_bytes)
         if self._inline and (by_gpus := limit_inline_jobs(spec.training, facts.get("gpus", 0))):
             return max(1, min(by_memory, by_gpus))
-        return max(1, min(by_memory, cores if self._inline else by_cores, by_cores))
+        if self._inline:
+            by_cores = min(by_cores, cores)
+        elif estimate_split_overhead(spec) < _MAX_OVERHEAD_OF_LONG_ROUNDS:
+            speed = estimate_speeds(spec, self._hosts.only(name), {name: facts})[name]
+            by_cores = min(
+                by_cores, max(2, ceil(_TRAINING_NODES_PER_CORE * speed / count_usable_cores(spec)))
+            )
+        return max(1, min(by_memory, by_cores))
 
     def _pick_host(self, spec: JobSpec) -> Hosts:
-        """Return the usable host that has room for the most additional jobs like ``spec``.
+        """Return the host that would be the first to finish ``spec``, among those that have room for it.
 
         Raises:
             PreflightError: all usable hosts have failed.
@@ -278,13 +301,23 @@ class ClusterExecutor(Executor):
         if not self._eligible_hosts:
             advice = "continue with decentral resume RUN on hosts that are reachable"
             raise PreflightError(f"all hosts are lost; {advice}")
-        job_counts = Counter(name for loop in self._running.values() for name in loop.hosts)
+        assigned = {
+            name: [loop.job.spec for loop in self._running.values() if name in loop.hosts]
+            for name in self._eligible_hosts
+        }
+        roomy = [name for name, specs in assigned.items() if len(specs) < self._capacity(name, spec)]
+        speeds = estimate_speeds(spec, self._hosts, self._eligible_hosts)
         return self._hosts.only(
-            max(self._eligible_hosts, key=lambda name: self._capacity(name, spec) - job_counts[name])
+            choose_host(spec, {name: speeds[name] for name in roomy or assigned}, assigned)
         )
 
+    def _find_free_turn(self) -> int:
+        """Return the lowest turn that no running job has."""
+        taken = set(self._turns.values())
+        return next(turn for turn in count() if turn not in taken)
+
     def start_job(self, job: Job, display: Progress, interruption: Interruption) -> None:
-        """Start ``job``, either on the host with the most free capacity or split across all hosts.
+        """Start ``job``, either entirely on one host or split across all hosts.
 
         If there is only one host, this method first waits until the previous job's nodes have started.
         Otherwise both jobs would compete for the same cores while they start.
@@ -307,6 +340,7 @@ class ClusterExecutor(Executor):
             display=display,
             consistency=self._consistency,
             inline=self._inline,
+            free_bytes={name: each.facts["memory_available"] for name, each in self._connections.items()},
         )
         try:
             loop.start()
@@ -314,6 +348,7 @@ class ClusterExecutor(Executor):
             self._ended_jobs.append((job, outcome_from_error(error)))
             return
         self._running[number] = loop
+        self._turns[number] = self._find_free_turn()
 
     def _place(self, job: Job, display: Progress, interruption: Interruption) -> Placement:
         """Decide where the processes of ``job`` run.
@@ -330,7 +365,7 @@ class ClusterExecutor(Executor):
         host_facts = self.wait_for_hosts(interruption)
         if self._has_dropped_hosts and (problems := check_job_on_hosts(job.spec, self._hosts, host_facts)):
             raise PreflightError("\n".join(problems))
-        return place_job(job.spec, hosts, {name: facts["cores"] for name, facts in host_facts.items()})
+        return place_by_facts(job.spec, hosts, host_facts, self._find_free_turn())
 
     def _poll(self, display: Progress, interruption: Interruption) -> None:
         connections = [connection for connection in self._connections.values() if not connection.ended]
@@ -359,7 +394,7 @@ class ClusterExecutor(Executor):
                 self._handle_lost_host(connection, reason, interruption)
         for number, loop in list(self._running.items()):
             if loop.is_over:
-                del self._running[number]
+                del self._running[number], self._turns[number]
                 self._ended_jobs.append((loop.job, self._finalize_outcome(loop.job, loop.finish())))
         display.tick()
 
@@ -406,7 +441,9 @@ class ClusterExecutor(Executor):
         loops = list(self._running.values())
         try:
             for job, message in connection.read():
-                if job in self._running:
+                if isinstance(message, protocol.CpuUsed):
+                    self._cpu_s[connection.name] += message.seconds
+                elif job in self._running:
                     self._running[job].handle_message(connection, message)
         except RunFailed as error:
             for loop in loops:

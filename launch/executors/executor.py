@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import wait
 from typing import TYPE_CHECKING, Any
 
 from decentral.errors import Interrupted
 from decentral.launch.process.failure import error_report
+from decentral.launch.process.lifecycle import measure_cpu_s
 from decentral.launch.process.signals import Interruption
 from decentral.launch.run_folder.manifest import Job, JobState, Outcome
+from decentral.system import COUNTS_CPU_TIME_OF_CHILDREN
 
 if TYPE_CHECKING:
     from decentral.launch.progress.display import Progress
@@ -50,6 +53,7 @@ class Executor:
         is_nonblocking: whether ``start_job`` returns immediately instead of after the job has ended.
         spawns_jobs: whether each job runs in a new interpreter, which shares no memory with the others.
         host_returns: how often a lost host has returned so far. More jobs may fit after each return.
+        start_s: the monotonic time at which the hosts began to work for this executor.
     """
 
     nodes_per_core = 0
@@ -59,6 +63,12 @@ class Executor:
 
     def __init__(self) -> None:
         self._ended_jobs: deque[tuple[Job, Outcome]] = deque()
+        self._start_cpu_s = measure_cpu_s()
+        self.start_s = time.monotonic()
+
+    def measure_cpu_s(self) -> Mapping[str, float]:
+        """Return the CPU time that each host has used since ``start_s``. Only ended jobs are included."""
+        return {"localhost": measure_cpu_s() - self._start_cpu_s} if COUNTS_CPU_TIME_OF_CHILDREN else {}
 
     @property
     def was_launcher_absent(self) -> bool:

@@ -21,6 +21,7 @@ from decentral.launch.executors.job_checkpoints import JobCheckpoints
 from decentral.launch.executors.supervisor import Order, Phase, Supervisor
 from decentral.launch.experiment.pickling import serialize
 from decentral.launch.hosts.placement import Placement
+from decentral.launch.hosts.requirements import estimate_host_memory
 from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.checkpoint_schedule import describe_saving
 from decentral.launch.run_folder.input_files import read_input_files
@@ -50,6 +51,7 @@ class JobLoop:
         display: receives progress events.
         consistency: checks that the hosts have the same data and compute the same results.
         inline: whether all nodes run in one process on one host.
+        free_bytes: the free memory of each host, which limits the number of its trainers.
 
     Attributes:
         returned_hosts: the hosts that the job lacked at its start and could use now. If there are any, the
@@ -66,7 +68,9 @@ class JobLoop:
         display: Progress,
         consistency: HostConsistency,
         inline: bool = False,
+        free_bytes: Mapping[str, int] | None = None,
     ) -> None:
+        self._free_bytes = free_bytes or {}
         self._number, self.job, self._placement = number, job, placement
         self._consistency, self._inline = consistency, inline
         self._connections = {
@@ -113,6 +117,8 @@ class JobLoop:
             uses_trainers = job.arm.run.clock == "virtual" and not job.spec.training.untrained
             for name, connection in self._connections.items():
                 self._display.update_host(name, "loading")
+                free_bytes = self._free_bytes.get(name)
+                memory = estimate_host_memory(job.spec, self._placement, name, free_bytes=free_bytes)
                 order = protocol.LoadJob(
                     world=world,
                     training=training,
@@ -125,6 +131,7 @@ class JobLoop:
                     cores=self._placement.cores[name] or 1,
                     files=files if connection.remote else {},
                     inline=self._inline,
+                    max_trainers=memory.max_trainers,
                 )
                 connection.write(order, self._number)
 

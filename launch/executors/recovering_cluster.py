@@ -11,7 +11,7 @@ from decentral.launch.executors.agent_connection import AgentConnection
 from decentral.launch.executors.cluster import HANDSHAKE_TIMEOUT_S, ClusterExecutor
 from decentral.launch.executors.reconnection import CodeSnapshot, Reconnection
 from decentral.launch.experiment.run import JobSpec
-from decentral.launch.hosts.placement import Placement, place_job
+from decentral.launch.hosts.placement import Placement, place_by_facts
 from decentral.launch.hosts.requirements import check_job_on_hosts
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress, format_duration
@@ -100,11 +100,10 @@ class RecoveringExecutor(ClusterExecutor):
     def _place_on_remaining(self, spec: JobSpec) -> Placement | str:
         """Place a job on the hosts that are connected, or return why they are not enough."""
         facts = {name: connection.facts for name, connection in self._connections.items()}
-        cores = {name: host_facts["cores"] for name, host_facts in facts.items()}
         if not (self._eligible_hosts if self._one_host_per_job else facts):
             return "all hosts are lost"
         if self._one_host_per_job:
-            return place_job(spec, self._pick_host(spec), cores)
+            return place_by_facts(spec, self._pick_host(spec), facts)
         for host in self._hosts.hosts:
             if host.name not in facts and (host.nodes is not None or host.regions is not None):
                 return f"{self._hosts.source} assigns nodes to the lost host {host.name}"
@@ -116,7 +115,7 @@ class RecoveringExecutor(ClusterExecutor):
             problems = list(error.problems)
         if problems:
             return f"the remaining hosts cannot run all nodes ({problems[0]})"
-        return place_job(spec, hosts, cores)
+        return place_by_facts(spec, hosts, facts, self._find_free_turn())
 
     def _describe_loss(self, connection: AgentConnection) -> str:
         description = super()._describe_loss(connection)  # This waits for the agent's exit code.

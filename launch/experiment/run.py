@@ -219,7 +219,7 @@ class WorldSpec:
 
 
 class Footprint(NamedTuple):
-    """The sizes, apart from the model's, that determine a job's memory. The defaults are the lowest values.
+    """The sizes, apart from the model's, that determine a job's memory and work. The defaults are the lowest.
 
     Attributes:
         optimizer_bytes: the size of one node's optimizer state.
@@ -233,6 +233,8 @@ class Footprint(NamedTuple):
         launcher_has_torch: whether the launcher has imported torch to check the job.
         messages: the number of messages per node and round.
         received_models: the payload per node and round, in models.
+        samples_per_round: the mean number of samples that a node trains on per round.
+        rounds: the estimated number of rounds, or 0 if it is unknown.
     """
 
     optimizer_bytes: int = 0
@@ -246,6 +248,8 @@ class Footprint(NamedTuple):
     launcher_has_torch: bool = False
     messages: float = 0.0
     received_models: float = 0.0
+    samples_per_round: float = 0.0
+    rounds: int = 0
 
 
 @dataclass(frozen=True, eq=False)
@@ -258,7 +262,7 @@ class JobSpec:
     regions: tuple[str, ...] | None = None
     """The region of each node in the emulated network, or None if the network has no regions."""
     footprint: Footprint = field(default_factory=Footprint)
-    """The sizes for the memory estimate, which ``measure_footprints`` fills in."""
+    """The sizes for the estimates of memory and work, which ``measure_footprints`` fills in."""
 
     @property
     def seed(self) -> int:

@@ -25,6 +25,7 @@ from pydantic import AfterValidator, Field, InstanceOf, model_validator
 from decentral.errors import ConfigError, PreflightError, format_problem, format_toml_value
 from decentral.launch.experiment.document import parse_config_text, read_config_text, validate_table
 from decentral.launch.experiment.schema import MAX_NAME_LENGTH, NodeNumbers, Settings, validation_error
+from decentral.launch.hosts.limits import MEMORY_FORMAT, parse_memory
 from decentral.launch.hosts.ray_channel import SOCKET_VARIABLE
 from decentral.system import CAN_RUN_AGENT, SYSTEM_NAME
 
@@ -64,6 +65,12 @@ def _validate_ports(text: str) -> str:
     return text
 
 
+def _validate_memory(text: str) -> str:
+    if parse_memory(text) is None:
+        raise validation_error(f"must be {MEMORY_FORMAT}", 'write for example memory = "64GB"')
+    return text
+
+
 class Defaults(Settings):
     """The settings that several hosts can share in ``[defaults]``. See docs/reference/hosts-file.md."""
 
@@ -71,6 +78,7 @@ class Defaults(Settings):
     port: Annotated[int, Field(ge=1, le=_HIGHEST_PORT, examples=[22])] | None = None
     python: Text | None = None
     cores: Annotated[int, Field(ge=1, le=100_000, examples=[8])] | None = None
+    memory: Annotated[str, Field(examples=["64GB"]), AfterValidator(_validate_memory)] | None = None
     share: Annotated[float, Field(ge=0, le=1e6)] = 1.0
     folder: Annotated[Text | None, Field(examples=[DEFAULT_FOLDER])] = None
     data: Text | None = None
@@ -108,6 +116,11 @@ class Host(Defaults):
     def target(self) -> str:
         """The name or address under which the launcher reaches this host."""
         return self.address or self.name
+
+    @property
+    def memory_bytes(self) -> int | None:
+        """The most memory that a run may plan to use on this host, or None for all free memory."""
+        return parse_memory(self.memory)
 
     @property
     def visible_gpus(self) -> str | None:
@@ -423,6 +436,21 @@ class Hosts(Settings):
     def only(self, name: str) -> Hosts:
         """Return a copy that contains only the host called ``name``."""
         return self.model_copy(update={"hosts": tuple(host for host in self.hosts if host.name == name)})
+
+    def limit(self, cores: int | None, memory: str | None) -> Hosts:
+        """Return a copy in which no host may use more than ``cores`` and ``memory``. None sets no limit."""
+        hosts = []
+        for host in self.hosts:
+            lowest = {
+                "cores": min(filter(None, (cores, host.cores)), default=None),
+                "memory": min(
+                    filter(None, (memory, host.memory)),
+                    key=lambda text: parse_memory(text) or 0,
+                    default=None,
+                ),
+            }
+            hosts.append(host.model_copy(update=lowest))
+        return self.model_copy(update={"hosts": tuple(hosts)})
 
     def listen_request(self, host: Host) -> dict[str, Any]:
         """Return the settings from which ``host`` chooses the IP address and ports to listen on.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from math import ceil
 
 from decentral.launch.experiment.algorithm_traits import read_traits
@@ -50,20 +50,36 @@ class MemoryEstimate:
         shared: what simultaneous jobs need only once, by purpose.
         automatic_checkpoint: what the job adds for an automatic checkpoint. Short jobs save none, and a job
             skips them if the memory is short.
+        trainer: what each trainer needs, by purpose. Simultaneous jobs share the trainers.
+        workers: the number of the job's workers on the host. Each of them can keep one trainer busy.
+        max_trainers: the most trainers that the host starts, for all its jobs together.
     """
 
     own: Mapping[str, int]
     shared: Mapping[str, int]
     automatic_checkpoint: int = 0
+    trainer: Mapping[str, int] = field(default_factory=dict)
+    workers: int = 0
+    max_trainers: int = 1
 
     @property
     def parts(self) -> Counter[str]:
         """The bytes for each purpose."""
-        return Counter(self.own) + Counter(self.shared)
+        count = min(self.workers, self.max_trainers)
+        trainers = Counter({purpose: count * size for purpose, size in self.trainer.items()})
+        return Counter(self.own) + Counter(self.shared) + trainers
 
     @property
     def total(self) -> int:
         return self.parts.total()
+
+    def fit_trainers(self, free_bytes: int | None) -> MemoryEstimate:
+        """Return the estimate with no more trainers than fit into ``free_bytes``, but with at least one."""
+        if free_bytes is None or not self.trainer:
+            return self
+        needed_bytes = sum(self.own.values()) + sum(self.shared.values()) - self.shared.get("launcher", 0)
+        fitting = (free_bytes - needed_bytes) // sum(self.trainer.values())
+        return replace(self, max_trainers=max(1, min(self.max_trainers, fitting)))
 
     def clearly_exceeds(self, free_bytes: int) -> bool:
         """Return whether the job needs more than ``free_bytes`` even if the estimate is too high.
@@ -89,7 +105,7 @@ def estimate_memory(
         job: the job. Its data and activations count only once its ``footprint`` has been measured.
         nodes: the number of nodes on the host.
         inline: whether all nodes run in one process.
-        cores: the host's cores. With a process per node, each core gets a trainer.
+        cores: the host's cores. With a process per node, they limit the number of trainers.
         is_split: whether other hosts run the remaining nodes. Otherwise the job has only these nodes.
         has_observer: whether the host runs the observer, and the server if the job has one.
         spawned: whether the processes that run torch are new interpreters instead of forks.
@@ -128,14 +144,24 @@ def estimate_memory(
         trainer += task + Counter(interpreters=TORCH_BYTES)
     if inline:
         own += trainer
-    elif footprint.uses_torch:
-        count = 1 if on_gpu else min(cores, nodes + 2)
-        shared += Counter({purpose: count * size for purpose, size in trainer.items()})
+    if inline or not footprint.uses_torch:
+        trainer.clear()
+    max_trainers = 1 if on_gpu else _count_max_trainers(job, cores)
 
     recorded = nodes * (model + state) if job.world.has_checkpoints else 0
     if job.arm.checkpoint.enabled:
-        return MemoryEstimate(own + Counter(checkpoints=recorded), shared)
-    return MemoryEstimate(own, shared, recorded)
+        own["checkpoints"] = recorded
+        recorded = 0
+    return MemoryEstimate(own, shared, recorded, trainer, nodes + 2, max_trainers)
+
+
+def _count_max_trainers(job: JobSpec, cores: int) -> int:
+    """Return how many CPU trainers keep ``cores`` busy.
+
+    Asynchronous nodes often train several times per round, and then always need the same trainer. Spare
+    trainers do the other work.
+    """
+    return cores if job.world.synchronous else 2 * cores
 
 
 def may_use_gpu(job: JobSpec) -> bool:
@@ -161,12 +187,19 @@ def estimate_gpu_bytes(job: JobSpec, *, has_room: bool = True) -> int:
 
 def count_fitting_jobs(estimates: Iterable[MemoryEstimate], free_bytes: int) -> int:
     """Return how many of the largest of the estimated jobs fit at once. The result is at least 1."""
-    shared_bytes = 0
+    shared_bytes = trainer_bytes = workers = max_trainers = 0
     job_bytes = 1
     for estimate in estimates:
         shared_bytes = max(shared_bytes, sum(estimate.shared.values()) - estimate.parts["launcher"])
         job_bytes = max(job_bytes, sum(estimate.own.values()) + estimate.automatic_checkpoint)
-    return max(1, (free_bytes - shared_bytes) // job_bytes)
+        trainer_bytes = max(trainer_bytes, sum(estimate.trainer.values()))
+        workers = max(workers, estimate.workers)
+        max_trainers = max(max_trainers, estimate.max_trainers)
+    free_bytes -= shared_bytes
+    # Each job adds trainers until the pool is full.
+    with_own_trainers = free_bytes // (job_bytes + workers * trainer_bytes)
+    with_full_pool = (free_bytes - max_trainers * trainer_bytes) // job_bytes
+    return max(1, with_own_trainers, with_full_pool)
 
 
 def _find_vector_bytes(job: JobSpec) -> tuple[int, int]:

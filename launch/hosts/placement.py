@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from decentral.launch.experiment.run import JobSpec
+from decentral.launch.hosts.balance import estimate_speed
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.network.colocation import assign_nodes_to_hosts, fill_unknown_cores
 
@@ -111,3 +113,35 @@ def place_job(job: JobSpec, hosts: Hosts, cores: Mapping[str, int] | None = None
     """Assign the processes of ``job`` to ``hosts``. ``cores`` holds the detected core count of each host."""
     server = job.world.server is not None
     return place_workers(job.arm.nodes, hosts.hosts, cores=cores, regions=job.regions, server=server)
+
+
+def place_by_facts(
+    job: JobSpec, hosts: Hosts, facts: Mapping[str, Mapping[str, Any]], turn: int = 0
+) -> Placement:
+    """Assign the processes of ``job`` to ``hosts``, in proportion to the cores or GPUs in their ``facts``.
+
+    The first nodes go to the host number ``turn``. If simultaneous jobs have different turns, the leftover
+    nodes and the helper processes of these jobs are on different hosts.
+    """
+    detected = _get_detected_cores(facts)
+    cores = fill_unknown_cores(usable_cores(hosts.hosts, detected))
+    speeds = estimate_speeds(job, hosts, facts)
+    weighted = [
+        host.model_copy(update={"share": speeds[host.name] / cores[host.name]}) for host in hosts.hosts
+    ]
+    first = turn % len(weighted)
+    rotated = (*weighted[first:], *weighted[:first])
+    return place_job(job, hosts.model_copy(update={"hosts": rotated}), detected)
+
+
+def estimate_speeds(job: JobSpec, hosts: Hosts, facts: Mapping[str, Mapping[str, Any]]) -> dict[str, float]:
+    """Return how fast each of the ``hosts`` trains ``job``, in cores, as far as their ``facts`` are known."""
+    cores = fill_unknown_cores(usable_cores(hosts.hosts, _get_detected_cores(facts)))
+    return {
+        host.name: estimate_speed(job, host, cores[host.name], facts.get(host.name, {}))
+        for host in hosts.hosts
+    }
+
+
+def _get_detected_cores(facts: Mapping[str, Mapping[str, Any]]) -> dict[str, int]:
+    return {name: host_facts["cores"] for name, host_facts in facts.items() if "cores" in host_facts}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import ip_address
-from itertools import chain
+from itertools import chain, product
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -15,8 +15,9 @@ from decentral.files.atomic_write import make_write_error
 from decentral.launch.experiment.run import JobSpec, WorldSpec
 from decentral.launch.experiment.traffic import calculate_traffic
 from decentral.launch.hosts.hosts import Host, Hosts
+from decentral.launch.hosts.limits import limit_facts
 from decentral.launch.hosts.memory import NODE_BYTES, MemoryEstimate, count_fitting_jobs, estimate_memory
-from decentral.launch.hosts.placement import Placement, place_job
+from decentral.launch.hosts.placement import Placement, place_by_facts
 from decentral.launch.run_folder.checkpoints import NUM_KEPT
 from decentral.system import CAN_FORK_AFTER_TORCH, collect_local_facts
 from decentral.training.interfaces import FLOAT_BYTES
@@ -76,10 +77,13 @@ def estimate_memory_bytes(job: JobSpec, nodes: int, node_bytes: int = NODE_BYTES
 
 
 def estimate_host_memory(
-    job: JobSpec, placement: Placement, host: str, *, inline: bool = False
+    job: JobSpec, placement: Placement, host: str, *, inline: bool = False, free_bytes: int | None = None
 ) -> MemoryEstimate:
-    """Estimate the memory of the processes of ``job`` that ``placement`` puts on ``host``."""
-    return estimate_memory(
+    """Estimate the memory of the processes of ``job`` that ``placement`` puts on ``host``.
+
+    The host starts only as many trainers as fit into ``free_bytes``.
+    """
+    estimate = estimate_memory(
         job,
         len(placement.nodes_on(host)),
         inline=inline,
@@ -88,6 +92,17 @@ def estimate_host_memory(
         has_observer="observer" in placement.helpers_on(host),
         spawned=False,
     )
+    return estimate.fit_trainers(free_bytes)
+
+
+def estimate_local_memory(
+    job: JobSpec, facts: Facts, *, inline: bool, spawned: bool = not CAN_FORK_AFTER_TORCH
+) -> MemoryEstimate:
+    """Estimate the memory of the whole ``job`` on this machine, which has these ``facts``."""
+    estimate = estimate_memory(
+        job, job.arm.nodes, inline=inline, cores=facts.get("cores", 1), spawned=spawned
+    )
+    return estimate.fit_trainers(facts.get("memory_available"))
 
 
 def count_local_jobs(
@@ -95,7 +110,7 @@ def count_local_jobs(
 ) -> int:
     """Return how many of ``jobs`` fit at once into the memory of this machine, which has these ``facts``."""
     estimates = (
-        estimate_memory(job, job.arm.nodes, inline=inline, cores=facts["cores"], spawned=spawned)
+        estimate_local_memory(job, facts, inline=inline, spawned=spawned)
         for job in {job.arm.name: job for job in jobs}.values()
     )
     return count_fitting_jobs(estimates, facts["memory_available"])
@@ -103,12 +118,17 @@ def count_local_jobs(
 
 def count_split_jobs(jobs: Iterable[JobSpec], hosts: Hosts, facts: Mapping[str, Facts]) -> int:
     """Return how many of ``jobs`` fit into memory at once, if each is split over all ``hosts``."""
-    cores = {name: host_facts["cores"] for name, host_facts in facts.items()}
     estimates: dict[str, list[MemoryEstimate]] = {}
-    for job in {job.arm.name: job for job in jobs}.values():
-        placement = place_job(job, hosts, cores)
+    known = set()
+    for job, turn in product({job.arm.name: job for job in jobs}.values(), range(len(hosts.hosts))):
+        placement = place_by_facts(job, hosts, facts, turn)
         for name in set(placement.host_of.values()):
-            estimates.setdefault(name, []).append(estimate_host_memory(job, placement, name))
+            if (part := (job, name, len(placement.nodes_on(name)), placement.helpers_on(name))) not in known:
+                known.add(part)
+                estimate = estimate_host_memory(
+                    job, placement, name, free_bytes=facts[name]["memory_available"]
+                )
+                estimates.setdefault(name, []).append(estimate)
     counts = (count_fitting_jobs(each, facts[name]["memory_available"]) for name, each in estimates.items())
     return min(counts, default=1)
 
@@ -119,7 +139,7 @@ def describe_memory_shortage(job: JobSpec, facts: Facts, *, inline: bool) -> str
     nodes = job.arm.nodes
 
     def estimate(count: int, *, inline: bool = inline) -> MemoryEstimate:
-        return estimate_memory(job, count, inline=inline, cores=facts.get("cores", 1))
+        return estimate_memory(job, count, inline=inline, cores=facts.get("cores", 1)).fit_trainers(free)
 
     needed = estimate(nodes)
     remedies = []
@@ -136,15 +156,16 @@ def describe_memory_shortage(job: JobSpec, facts: Facts, *, inline: bool) -> str
     remedies += [text for part, text in savings.items() if needed.total - needed.parts[part] <= free]
     remedies.append("a smaller model")
     return (
-        f"{_state_need(job, nodes, needed, free)}; use {', or '.join(remedies)}, or more memory with --hosts"
+        f"{_state_need(job, nodes, needed, facts)}; use {', or '.join(remedies)}, or more memory with --hosts"
     )
 
 
-def _state_need(job: JobSpec, nodes: int, needed: MemoryEstimate, free: int) -> str:
-    return (
-        f'{nodes} nodes of arm "{job.arm.name}" need about {format_bytes(needed.total)} of memory, but only '
-        f"{format_bytes(free)} are free"
-    )
+def _state_need(job: JobSpec, nodes: int, needed: MemoryEstimate, facts: Facts) -> str:
+    need = f'{nodes} nodes of arm "{job.arm.name}" need about {format_bytes(needed.total)} of memory'
+    free = format_bytes(facts["memory_available"])
+    if facts.get("memory_is_limited"):
+        return f"{need}, but --memory or the hosts file allows only {free}"
+    return f"{need}, but only {free} are free"
 
 
 def estimate_disk_bytes(job: JobSpec, nodes: int) -> int:
@@ -170,7 +191,12 @@ def estimate_checkpoint_space(world: WorldSpec) -> int:
 
 
 def check_local_resources(
-    jobs: Sequence[JobSpec], out: Path, *, inline: bool = False, on_hosts: bool = False
+    jobs: Sequence[JobSpec],
+    out: Path,
+    *,
+    inline: bool = False,
+    on_hosts: bool = False,
+    facts: Facts | None = None,
 ) -> None:
     """Raise ``PreflightError`` if this machine lacks disk space, memory or file descriptors.
 
@@ -180,9 +206,10 @@ def check_local_resources(
         inline: whether all nodes run in one process.
         on_hosts: whether the user has given a list of hosts to run on. If so, only the disk space is checked
             here, and ``check_facts`` checks the other resources of each host.
+        facts: the facts of this machine with the user's limits. By default, there are no limits.
     """
     check_writable(out)
-    local_facts = collect_local_facts(out)
+    local_facts = facts or collect_local_facts(out)
     if not on_hosts:
         for job in {job.arm.name: job for job in jobs}.values():
             for problem in _check_whole_job(job, local_facts, inline=inline):
@@ -203,7 +230,7 @@ def check_inline_jobs(jobs: Iterable[JobSpec], facts: Facts) -> list[str]:
 
 def _check_whole_job(job: JobSpec, facts: Facts, *, inline: bool) -> Iterator[str]:
     """Yield an error message if a machine lacks the memory or file descriptors for all nodes of ``job``."""
-    needed = estimate_memory(job, job.arm.nodes, inline=inline, cores=facts.get("cores", 1))
+    needed = estimate_local_memory(job, facts, inline=inline)
     if needed.clearly_exceeds(facts.get("memory_available", needed.total)):
         yield describe_memory_shortage(job, facts, inline=inline)
     yield from _check_descriptors(job, facts, inline=inline)
@@ -243,8 +270,7 @@ def check_job_on_hosts(
 
     ``facts`` describes each host's resources, software and free ports.
     """
-    cores = {name: host_facts["cores"] for name, host_facts in facts.items() if "cores" in host_facts}
-    placement = place_job(job, hosts, cores)
+    placement = place_by_facts(job, hosts, facts)
     problems = [
         f"host {host.name}: {text}"
         for host in hosts.hosts
@@ -262,10 +288,12 @@ def _check_host(
 ) -> Iterator[str]:
     """Yield a message for each resource that ``host`` lacks for its share of ``job``."""
     nodes, sockets = len(placement.nodes_on(host.name)), placement.count_tcp_ports(host.name)
-    memory = estimate_host_memory(job, placement, host.name, inline=inline)
-    if memory.clearly_exceeds(free := host_facts.get("memory_available", memory.total)):
+    host_facts = limit_facts(host_facts, host.cores, host.memory_bytes)
+    free_bytes = host_facts.get("memory_available")
+    memory = estimate_host_memory(job, placement, host.name, inline=inline, free_bytes=free_bytes)
+    if free_bytes is not None and memory.clearly_exceeds(free_bytes):
         advice = "use more hosts, a lower share for this host, fewer nodes or a smaller model"
-        yield f"{_state_need(job, nodes, memory, free)}; {advice}"
+        yield f"{_state_need(job, nodes, memory, host_facts)}; {advice}"
     yield from _check_descriptors(job, host_facts, inline=inline)
     needed = estimate_disk_bytes(job, nodes)
     # A local host writes into the run folder, whose free space is checked separately.

@@ -8,11 +8,19 @@ from typing import Any, Literal, TypeAlias
 
 from decentral.errors import ConfigError, format_problem
 from decentral.launch.experiment.run import JobSpec
+from decentral.launch.hosts.balance import (
+    count_usable_cores,
+    estimate_split_time,
+    estimate_whole_time,
+    estimate_work,
+)
 from decentral.launch.hosts.hosts import Hosts
-from decentral.launch.hosts.placement import place_job
-from decentral.launch.hosts.requirements import check_job_on_hosts, estimate_host_memory
+from decentral.launch.hosts.placement import estimate_speeds, place_job
+from decentral.launch.hosts.requirements import check_facts, check_job_on_hosts, estimate_host_memory
 
 Spread: TypeAlias = Literal["auto", "runs", "nodes"]
+MIN_SPEEDUP = 1.05
+"""By default, jobs that could stay on single hosts are split only if that promises at least this speedup."""
 
 
 def find_eligible_hosts(
@@ -27,8 +35,8 @@ def find_eligible_hosts(
 
     An empty list means that the nodes of every job are split over all hosts instead.
 
-    With ``spread="auto"``, each job runs on a single host if there are at least as many jobs as hosts, and
-    most hosts have the resources for any one job. No messages travel between hosts then, and a failed host
+    With ``spread="auto"``, each job runs on a single host if most hosts have the resources for any one job,
+    and splitting is not expected to be faster. No messages travel between hosts then, and a failed host
     affects only its own jobs.
 
     Args:
@@ -53,14 +61,14 @@ def find_eligible_hosts(
     eligible = [host.name for host in hosts.hosts if host.share]
     host_count = len(eligible)
     reason = ""
+    # The jobs of an arm need the same resources, except for disk space, which grows with the rounds. So it is
+    # enough to check the longest job of each arm.
+    longest = {job.arm.name: job for job in sorted(jobs, key=attrgetter("round_bound"))}
     if any(job.depends_on_machine_speed for job in jobs):
         reason = "a real-time job needs all cores to keep pace"
     elif any(host.nodes is not None or host.regions is not None for host in hosts.hosts):
         reason = f"{hosts.source} assigns nodes to hosts"
     else:
-        # The jobs of an arm need the same resources, except for disk space, which grows with the rounds. So
-        # it is enough to check the longest job of each arm.
-        longest = {job.arm.name: job for job in sorted(jobs, key=attrgetter("round_bound"))}
         problems = {
             name: _find_host_problems(longest.values(), hosts.only(name), facts, inline=inline)
             for name in eligible
@@ -82,7 +90,18 @@ def find_eligible_hosts(
                 format_problem(*option, f"no single host can run a whole job: {reason}", "remove it")
             )
         return eligible
-    return eligible if not reason and 2 * len(eligible) > host_count > 1 and len(jobs) >= host_count else []
+    if reason or not 2 * len(eligible) > host_count > 1:
+        return []
+    speeds = estimate_speeds(max(jobs, key=estimate_work), hosts, facts)
+    whole_speeds = {name: speeds[name] for name in eligible}
+    # With few jobs, some hosts would stay idle. That is acceptable only if the others have a core per node.
+    has_ample_cores = all(count_usable_cores(job) <= min(whole_speeds.values()) for job in jobs)
+    if len(jobs) < host_count and not (len(jobs) > 1 and has_ample_cores):
+        return []
+    is_split_faster = estimate_whole_time(jobs, whole_speeds) > MIN_SPEEDUP * estimate_split_time(
+        jobs, speeds
+    )
+    return [] if is_split_faster and not check_facts(longest.values(), hosts, facts) else eligible
 
 
 def _has_memory(

@@ -7,20 +7,23 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from math import ceil
+from statistics import fmean
 
 import numpy as np
 
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import Footprint, JobSpec
 from decentral.launch.experiment.traffic import calculate_traffic
-from decentral.launch.hosts.memory import estimate_gpu_bytes, estimate_memory, may_use_gpu
+from decentral.launch.hosts.memory import estimate_gpu_bytes, may_use_gpu
 from decentral.launch.hosts.requirements import (
     Facts,
     count_local_jobs,
     describe_memory_shortage,
+    estimate_local_memory,
     format_bytes,
 )
 from decentral.launch.plan.compose import SharedCache
+from decentral.launch.plan.durations import estimate_rounds
 from decentral.launch.plan.engine_choice import Engines
 from decentral.launch.trainers.local import load_task
 from decentral.notes import Note
@@ -50,7 +53,7 @@ def measure_footprints(jobs: Sequence[JobSpec], engines: Engines) -> list[JobSpe
         settings = job.arm.model_dump_json(include={"nodes", "algorithm", "topology", "fragments"})
         if (traffic := cache(partial(calculate_traffic, job), "traffic", settings)) is not None:
             footprint = footprint._replace(messages=traffic.messages, received_models=traffic.models)
-        footprints[job.arm.name] = footprint
+        footprints[job.arm.name] = footprint._replace(rounds=estimate_rounds(job) or job.round_bound)
     return [replace(job, footprint=footprints[job.arm.name]) for job in jobs]
 
 
@@ -75,6 +78,7 @@ def _measure_training(job: JobSpec, loaded: LoadedTask, engine: str | None, cach
         evaluation_batch = min(evaluation_batch, loaded.rows("test"))
     samples = loaded.examples.count
     batch = min(training.sgd.batch, ceil(samples / training.nodes))
+    steps = fmean(training.local_steps_for(samples // training.nodes, node) for node in range(training.nodes))
     together = 1
     slots = min(training.nodes, training.train.together or training.nodes)
     if engine == "batched":
@@ -91,6 +95,7 @@ def _measure_training(job: JobSpec, loaded: LoadedTask, engine: str | None, cach
         together=together,
         uses_torch=operations.is_torch_model,
         launcher_has_torch="torch" in sys.modules,
+        samples_per_round=steps * batch,
     )
 
 
@@ -105,8 +110,7 @@ def _count_optimizer_bytes(job: JobSpec) -> int:
 def describe_memory(jobs: Sequence[JobSpec], facts: Facts, *, inline: bool) -> Iterator[str]:
     """Yield the lines of a plan about the memory of ``jobs`` on this machine, which has these ``facts``."""
     estimates = {
-        job.arm.name: estimate_memory(job, job.arm.nodes, inline=inline, cores=facts["cores"])
-        for job in _choose_one_per_arm(jobs)
+        job.arm.name: estimate_local_memory(job, facts, inline=inline) for job in _choose_one_per_arm(jobs)
     }
     yield from _list_sizes("peak memory", {arm: estimate.total for arm, estimate in estimates.items()})
     largest = max(estimates.values(), key=lambda estimate: estimate.total)
@@ -153,10 +157,7 @@ def _list_sizes(title: str, sizes: dict[str, int]) -> Iterator[str]:
 
 def warn_about_memory(jobs: Sequence[JobSpec], facts: Facts, *, inline: bool) -> list[Note]:
     """Return a warning if the largest job may not fit on this machine, which has these ``facts``."""
-    estimates = {
-        job: estimate_memory(job, job.arm.nodes, inline=inline, cores=facts["cores"])
-        for job in _choose_one_per_arm(jobs)
-    }
+    estimates = {job: estimate_local_memory(job, facts, inline=inline) for job in _choose_one_per_arm(jobs)}
     for job, estimate in sorted(estimates.items(), key=lambda item: -item[1].total):
         if estimate.total - estimate.parts["launcher"] > facts["memory_available"]:
             consequence = "this machine may run out of memory"

@@ -294,6 +294,13 @@ class Manifest:
         """Record how many of the user's files ``job`` has read while it ran."""
         self._content["jobs"][job.number]["late_files"] = count
 
+    def record_cpu_time(self, cpu_s: Mapping[str, float], wall_s: float) -> None:
+        """Record the CPU time that each host has used in the ``wall_s`` seconds since the start or resume."""
+        session = (self._content.get("resumed") or [self._content])[-1]
+        for host in session["hosts"]:
+            if host["host"] in cpu_s:
+                host.update(cpu_s=round(cpu_s[host["host"]], 2), wall_s=round(wall_s, 2))
+
     def record_code(self, entry: Mapping[str, Any]) -> None:
         """Replace the list of the copies of the user's code."""
         self._content["code"] = entry

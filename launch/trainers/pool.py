@@ -3,9 +3,9 @@
 The pool imports torch and loads each dataset once, so it can fork a new trainer process almost instantly.
 If a GPU is visible, the trainers are spawned instead, and load the data themselves.
 
-The pool queues the nodes' requests and gives each one to the next idle trainer. If a trainer dies, the pool
-therefore knows which requests were affected. Of several requests to evaluate equal models on equal samples,
-only one reaches a trainer, unless the models are large.
+The pool queues the nodes' requests and passes each one to a trainer (``dispatch.py``). If a trainer dies, the
+pool therefore knows which requests were affected. Of several requests to evaluate equal models on equal
+samples, only one reaches a trainer, unless the models are large.
 """
 
 from __future__ import annotations
@@ -14,16 +14,12 @@ import os
 import socket
 import sys
 import time
-from collections import deque
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
-from itertools import count
 from multiprocessing.connection import wait
 from pathlib import Path
 from selectors import EVENT_READ
-from typing import NamedTuple
 
 from decentral.errors import DecentralError, ProcessKilled, RunFailed
 from decentral.launch import protocol
@@ -32,7 +28,7 @@ from decentral.launch.experiment.run import TrainingSpec, WorldSpec
 from decentral.launch.process.event_loop import EventLoop
 from decentral.launch.process.exit_diagnosis import ExitDiagnosis, was_killed
 from decentral.launch.process.failure import error_report
-from decentral.launch.process.forking import Child, collect_garbage
+from decentral.launch.process.forking import collect_garbage
 from decentral.launch.process.lifecycle import (
     create_memory_file,
     gc_disabled,
@@ -44,7 +40,6 @@ from decentral.launch.protocol import (
     DataLoaded,
     ErrorReport,
     EvaluateModel,
-    FetchState,
     JobLoaded,
     RemoveJob,
     Train,
@@ -54,6 +49,7 @@ from decentral.launch.protocol import (
 from decentral.launch.trainers import learner_export
 from decentral.launch.trainers.client import RemoteLearning, TrainerConnection
 from decentral.launch.trainers.devices import find_devices
+from decentral.launch.trainers.dispatch import Dispatcher, PendingRequest, PoolJob, TrainerProcess
 from decentral.launch.trainers.fingerprint import compute_fingerprint
 from decentral.launch.trainers.local import load_learning, load_task
 from decentral.launch.trainers.server import Trainer
@@ -63,6 +59,7 @@ from decentral.launch.trainers.trainer_process import run_trainer
 from decentral.launch.user_code.user_modules import import_user_modules
 from decentral.training.engines.batched import MAX_BATCHED_MODELS
 from decentral.training.evaluation_cache import EvaluationCache
+from decentral.training.gpu import list_gpus
 from decentral.training.interfaces import LoadedTask
 from decentral.transport.channels import Channel
 
@@ -72,11 +69,6 @@ BATCH_WAIT_S = 0.0004
 """How long the pool waits for more requests before it forms a batch of models."""
 MAX_BATCHED_ON_GPU = MAX_BATCHED_MODELS["cuda"]
 """The maximum number of models that a GPU trains as one batch."""
-MIN_BATCHED_IF_BUSY = 12
-"""The smallest batch of models that a trainer starts while another trainer on the same device is busy.
-
-A smaller batch would cost almost as much time, so it is better to wait for more requests.
-"""
 MAX_COMPARED_BYTES = 4_000_000
 """The size of the largest model for which the pool looks for equal evaluation requests.
 
@@ -150,6 +142,12 @@ class TrainerPoolHandle:
                 raise error
         raise self._exit_error or self._reap()
 
+    def count_gpus(self) -> int:
+        """Return the number of GPUs that the trainers can use."""
+        reply = self.request(protocol.CountGpus())
+        assert isinstance(reply, protocol.CountGpus)
+        return reply.count
+
     def remove_job(self, job: int) -> None:
         """Tell the pool of training processes to release everything that belongs to ``job``."""
         with suppress(DecentralError):
@@ -213,68 +211,6 @@ def _run_pool(agent: Channel[protocol.ToPool, protocol.FromPool], *, preload_tor
         raise
 
 
-@dataclass
-class _Job:
-    """What the pool of training processes (trainers) knows about one job.
-
-    Args:
-        announcement: the message that tells already running trainers about the job.
-        trainer: the object that handles the job's requests. Every trainer that is forked later inherits a
-            copy.
-        batch_key: the models of different jobs may be trained together if their jobs have the same key.
-        devices: the devices on which the nodes are trained.
-        survives_crash: whether the job continues if a trainer dies while working for this job.
-        evaluations: the replies to recent evaluation requests, or None if the pool does not reuse replies.
-        listener: the socket on which the job's nodes connect.
-        error: if set, all further requests of the job fail with this error.
-        places: a serial number for each node that trains several times per round or on a GPU. It selects
-            the node's trainer.
-    """
-
-    announcement: AddJob
-    trainer: Trainer
-    batch_key: str
-    devices: list[str]
-    survives_crash: bool
-    evaluations: EvaluationCache[TrainerReply] | None
-    listener: socket.socket | None = None
-    error: ErrorReport | None = None
-    places: dict[int, int] = field(default_factory=dict)
-
-
-class _PendingRequest(NamedTuple):
-    """A node's training or evaluation request that has not been answered yet.
-
-    Requests with the same ``batch_key`` may be trained together, unless the key is None. Requests of one job
-    with the same ``evaluation_key`` get the same reply, unless the key is None.
-
-    ``is_retry`` means that a training process died while handling this request. The request is then tried
-    once more, without other requests. A second crash thus shows which node causes the crashes.
-    """
-
-    channel: Channel[protocol.Request, protocol.FromTrainer]
-    request: protocol.Request
-    job: _Job
-    batch_key: tuple[str, int] | None
-    evaluation_key: Hashable = None
-    is_retry: bool = False
-
-    def repeats(self, other: _PendingRequest) -> bool:
-        """Return whether the reply to the request ``other`` can also answer this request."""
-        if self.evaluation_key is None or self.job.evaluations is None:
-            return False
-        return self.job is other.job and self.evaluation_key == other.evaluation_key
-
-
-@dataclass
-class _TrainerProcess:
-    """A process that trains and evaluates nodes' models, and the requests that it is currently handling."""
-
-    child: Child[protocol.FromTrainer, protocol.ToTrainer]
-    device: str
-    work: list[_PendingRequest] = field(default_factory=list)
-
-
 class TrainerPool:
     """Manages a host's training processes: loads data, forks them, and passes the nodes' requests to them."""
 
@@ -284,11 +220,8 @@ class TrainerPool:
         self._events = EventLoop()
         self._events.register(agent, EVENT_READ, self._handle_command)
         self._diagnosis = ExitDiagnosis()
-        self._jobs: dict[int, _Job] = {}
-        self._trainers: list[_TrainerProcess] = []
-        self._waiting: deque[_PendingRequest] = deque()
-        self._last_trainer: dict[tuple[int, int], _TrainerProcess] = {}
-        self._places = count()
+        self._jobs: dict[int, PoolJob] = {}
+        self._dispatcher = Dispatcher(self._start_trainer)
 
     def serve(self) -> None:
         """Handle the parent process's commands and the nodes' training and evaluation requests.
@@ -299,7 +232,8 @@ class TrainerPool:
         while True:
             had_events = self._events.run_once(0 if gathering else None)
             # Nodes tend to send their requests at about the same time. Waiting briefly gives fuller batches.
-            gathering = had_events and any(pending.job.trainer.max_batched > 1 for pending in self._waiting)
+            waiting = self._dispatcher.waiting
+            gathering = had_events and any(pending.job.trainer.max_batched > 1 for pending in waiting)
             if gathering:
                 time.sleep(BATCH_WAIT_S)
             else:
@@ -312,7 +246,7 @@ class TrainerPool:
         try:
             command = self._agent.receive()
         except EOFError:
-            for trainer in self._trainers:
+            for trainer in self._dispatcher.trainers:
                 trainer.child.kill_and_wait()
             os._exit(0)
         reply: protocol.FromPool = protocol.Proceed()
@@ -320,6 +254,8 @@ class TrainerPool:
             match command:
                 case protocol.InitHost():
                     import_user_modules(command.modules)
+                case protocol.CountGpus():
+                    reply = protocol.CountGpus(len(list_gpus()))
                 case protocol.LoadData():
                     reply = self._load_data(command)
                 case protocol.ExportLearners(job):
@@ -347,7 +283,7 @@ class TrainerPool:
         host_fingerprint = compute_fingerprint(learning)
         slots_file = create_memory_file()
         trainer = Trainer(learning, slots_file)
-        self._jobs[command.job] = _Job(
+        self._jobs[command.job] = PoolJob(
             announcement=AddJob(
                 command,
                 Path(os.devnull),
@@ -400,12 +336,9 @@ class TrainerPool:
         if command.partition_path is not None:
             record.trainer.learning.save_partition(command.partition_path)
         record.announcement = record.announcement._replace(log=command.log)
-        for trainer in self._trainers:
+        for trainer in self._dispatcher.trainers:
             trainer.child.channel.send(record.announcement)
-        for device in record.devices:
-            running = sum(trainer.device == device for trainer in self._trainers)
-            for _ in range(running, command.trainers if device == "cpu" else 1):
-                self._start_trainer(device)
+        self._dispatcher.add_job(record, command)
         record.listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         record.listener.bind(command.address)
         record.listener.listen(1 << 12)
@@ -419,9 +352,8 @@ class TrainerPool:
         if record.listener is not None:
             self._events.discard(record.listener)
             record.listener.close()
-        self._waiting = deque(pending for pending in self._waiting if pending.job is not record)
-        self._last_trainer = {key: trainer for key, trainer in self._last_trainer.items() if key[0] != job}
-        for trainer in self._trainers:
+        self._dispatcher.remove_job(record)
+        for trainer in self._dispatcher.trainers:
             trainer.child.channel.send(RemoveJob(job))
 
     # Requests from nodes
@@ -437,19 +369,14 @@ class TrainerPool:
         with suppress(EOFError):
             request = channel.receive()
             if (job := self._jobs.get(request.job)) is not None:
-                batch_key = None
-                if isinstance(request, Train):
-                    batch_key = (job.batch_key, request.steps)
-                    needs_place = request.steps_done or job.devices != ["cpu"]
-                    if needs_place and request.node not in job.places:
-                        job.places[request.node] = next(self._places)
-                self._answer_or_queue(_PendingRequest(channel, request, job, batch_key))
+                batch_key = (job.batch_key, request.steps) if isinstance(request, Train) else None
+                self._answer_or_queue(PendingRequest(channel, request, job, batch_key))
                 return
-        self._waiting = deque(pending for pending in self._waiting if pending.channel is not channel)
+        self._dispatcher.drop_requests(lambda pending: pending.channel is channel)
         self._events.discard(channel)
         channel.close()
 
-    def _answer_or_queue(self, pending: _PendingRequest) -> None:
+    def _answer_or_queue(self, pending: PendingRequest) -> None:
         """Answer a request at once if it repeats an earlier evaluation. Otherwise, queue the request."""
         job = pending.job
         if isinstance(pending.request, EvaluateModel) and job.evaluations is not None and not job.error:
@@ -458,84 +385,20 @@ class TrainerPool:
             if (reply := job.evaluations.get(pending.evaluation_key)) is not None:
                 pending.channel.send(reply)
                 return
-        self._waiting.append(pending)
+        self._dispatcher.add_request(pending)
 
     # Trainer processes
 
     def _dispatch(self) -> None:
         """Give the nodes' waiting requests to idle training processes. Reject the requests of failed jobs."""
-        for pending in [waiting for waiting in self._waiting if waiting.job.error]:
+        for pending in self._dispatcher.drop_requests(lambda pending: pending.job.error is not None):
             assert pending.job.error is not None
-            self._waiting.remove(pending)
             pending.channel.send(pending.job.error)
-        for trainer in self._trainers:
-            if not trainer.work and (work := self._take_requests(trainer)):
-                trainer.work = work
-                train_requests = [pending.request for pending in work if isinstance(pending.request, Train)]
-                trainer.child.channel.send(
-                    TrainBatch(train_requests) if len(train_requests) > 1 else work[0].request
-                )
+        for trainer in self._dispatcher.assign():
+            batch = [pending.request for pending in trainer.work if isinstance(pending.request, Train)]
+            trainer.child.channel.send(TrainBatch(batch) if len(batch) > 1 else trainer.work[0].request)
 
-    def _take_requests(self, trainer: _TrainerProcess) -> list[_PendingRequest]:
-        """Dequeue and return the requests that the idle training process ``trainer`` should handle next.
-
-        The list holds the oldest request that the process may handle, plus other requests whose models can be
-        trained in the same batch. The list is empty if there is no such request, or if it is better to wait
-        for a fuller batch.
-        """
-        work: list[_PendingRequest] = []
-        rest: deque[_PendingRequest] = deque()
-        for pending in self._waiting:
-            fits = not work or (
-                pending.batch_key is not None
-                and pending.batch_key == work[0].batch_key
-                and len(work) < work[0].job.trainer.max_batched
-            )
-            (work if fits and self._can_handle(trainer, pending) else rest).append(pending)
-        if work and work[0].batch_key is not None:
-            busy = any(other.work and other.device == trainer.device for other in self._trainers)
-            if busy and len(work) < min(work[0].job.trainer.max_batched, MIN_BATCHED_IF_BUSY):
-                return []  # more requests will arrive when the other trainers finish
-            power_of_two = 1 << (len(work).bit_length() - 1)
-            # On a CPU, batches are padded to a power of two, and padding costs as much time as real models.
-            if trainer.device == "cpu" and power_of_two < len(work) < 1.5 * power_of_two:
-                rest.extendleft(reversed(work[power_of_two:]))
-                del work[power_of_two:]
-            self._last_trainer |= {(pending.request.job, pending.request.node): trainer for pending in work}
-        self._waiting = rest
-        return work
-
-    def _can_handle(self, trainer: _TrainerProcess, pending: _PendingRequest) -> bool:
-        """Return whether the training process ``trainer`` may handle a node's request, ``pending``.
-
-        The process must use one of the job's devices. Also, a node must stay with the same process for all
-        training requests of a round. If the node's optimizer state cannot be moved between processes, the
-        node must stay with that process for the whole job. An evaluation waits while another process
-        computes the same result.
-
-        Nodes that train several times per round are spread evenly over the processes, unless their models are
-        batched. Otherwise, the first process to become idle would start the next round of every node, and
-        would have to finish all these rounds alone.
-
-        Nodes on GPUs are always spread evenly, because a node stays with the GPU that holds its state.
-        """
-        request, job = pending.request, pending.job
-        if trainer.device not in job.devices:
-            return False
-        if pending.evaluation_key is not None:
-            return not any(pending.repeats(other.work[0]) for other in self._trainers if other.work)
-        if isinstance(request, Train | FetchState) and (holder := job.trainer.slots.holders[request.node]):
-            return int(holder) == trainer.child.pid
-        if isinstance(request, Train) and (request.steps_done or not job.trainer.resumable):
-            previous = self._last_trainer.get((request.job, request.node))
-            return previous is trainer or previous not in self._trainers
-        uses_places = job.trainer.max_batched == 1 or trainer.device != "cpu"
-        if isinstance(request, Train) and uses_places and request.node in job.places:
-            eligible = [other for other in self._trainers if other.device in job.devices]
-            return trainer is eligible[job.places[request.node] % len(eligible)]
-        return True
-
-    def _forward_reply(self, trainer: _TrainerProcess) -> None:
+    def _forward_reply(self, trainer: TrainerProcess) -> None:
         """Receive the reply of a training process, and forward each node's result to that node."""
         reply = trainer.child.channel.receive()
         work, trainer.work = trainer.work, []
@@ -549,7 +412,7 @@ class TrainerPool:
             if pending.evaluation_key is not None and isinstance(reply, TrainerReply):
                 self._share_evaluation(pending, reply)
 
-    def _share_evaluation(self, answered: _PendingRequest, reply: TrainerReply) -> None:
+    def _share_evaluation(self, answered: PendingRequest, reply: TrainerReply) -> None:
         """Send the ``reply`` of an evaluation to the waiting requests that repeat it, and keep the reply."""
         job = answered.job
         if not reply.is_reusable:
@@ -557,14 +420,11 @@ class TrainerPool:
         if job.evaluations is None:
             return
         job.evaluations.put(answered.evaluation_key, reply)
-        for pending in self._waiting:
-            if pending.repeats(answered):
-                pending.channel.send(reply)
-        self._waiting = deque(pending for pending in self._waiting if not pending.repeats(answered))
+        for pending in self._dispatcher.drop_requests(lambda pending: pending.repeats(answered)):
+            pending.channel.send(reply)
 
-    def _handle_trainer_exit(self, trainer: _TrainerProcess) -> None:
+    def _handle_trainer_exit(self, trainer: TrainerProcess) -> None:
         """Replace a training process that has died, and retry or reject the requests that it was handling."""
-        self._trainers.remove(trainer)
         status = self._events.reap(trainer.child)
         message = f"trainer {trainer.child.pid} {self._diagnosis.describe(status)}"
         print(message, file=sys.stderr, flush=True)
@@ -578,10 +438,10 @@ class TrainerPool:
             if pending.is_retry:
                 pending.channel.send(error)
             elif pending.request.job in self._jobs:
-                self._waiting.appendleft(pending._replace(batch_key=None, is_retry=True))
-        self._start_trainer(trainer.device)
+                self._dispatcher.waiting.insert(0, pending._replace(batch_key=None, is_retry=True))
+        self._dispatcher.replace_trainer(trainer)
 
-    def _start_trainer(self, device: str) -> None:
+    def _start_trainer(self, device: str) -> TrainerProcess:
         jobs = {number: job.announcement for number, job in self._jobs.items()}
         collect_garbage()
         release_free_memory()
@@ -601,8 +461,8 @@ class TrainerPool:
             self._events.descriptors,
             shared_fds=[job.file for job in jobs.values()],
         )
-        process = _TrainerProcess(child, device)
-        self._trainers.append(process)
+        process = TrainerProcess(child, device)
         self._events.watch_child(
             child, partial(self._forward_reply, process), partial(self._handle_trainer_exit, process)
         )
+        return process

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +18,7 @@ import pytest
 from decentral.launch.executors import cluster, recovering_cluster
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.executors.recovering_cluster import RecoveringExecutor, find_outage_timeout_s
+from decentral.launch.experiment.run import Footprint
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.placement import Placement
 from decentral.launch.run_folder.manifest import Job, Outcome
@@ -174,11 +176,41 @@ def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fleet:
 # Hosts that stay connected
 
 
-def test_a_whole_job_goes_to_the_eligible_host_with_the_most_room(fleet: Fleet) -> None:
-    """A core has room for two small jobs, so a has room for 2 and b for 4. The first host wins a tie."""
+def test_eligible_hosts_get_whole_jobs_in_proportion_to_their_cores(fleet: Fleet) -> None:
+    """A core has room for two small jobs, so a has room for 2 and b for 4. The larger host wins a tie."""
     fleet.start(Host(name="a", cores=1), Host(name="b", cores=2), Host(name="c", cores=8), whole_jobs="ab")
     assert fleet.executor.max_concurrent_jobs([make_job(fleet.folder)], cores=11) == 6
-    assert [fleet.start_job() for _ in range(5)] == [["b"], ["b"], ["a"], ["b"], ["a"]]
+    assert [fleet.start_job() for _ in range(6)] == [["b"], ["b"], ["a"], ["b"], ["b"], ["a"]]
+
+
+def test_a_large_host_leaves_jobs_for_the_others(fleet: Fleet) -> None:
+    fleet.start(Host(name="a", cores=16), Host(name="b", cores=8), Host(name="c", cores=8), whole_jobs="abc")
+    assert sorted(name for _ in range(4) for name in fleet.start_job(nodes=16)) == ["a", "a", "b", "c"]
+
+
+def test_a_host_without_free_memory_gets_no_second_job(fleet: Fleet) -> None:
+    fleet.start(Host(name="a", cores=64), Host(name="b", cores=1), whole_jobs="ab")
+    fleet.agents["a"].facts["memory_available"] = 0
+    assert [fleet.start_job() for _ in range(2)] == [["a"], ["b"]]
+
+
+def test_jobs_that_mostly_train_wait_for_a_free_host(fleet: Fleet) -> None:
+    """Four nodes per core are enough, so 16 cores run four jobs of 16 nodes."""
+    fleet.start(Host(name="a", cores=16), Host(name="b", cores=16), whole_jobs="ab")
+    job = make_job(fleet.folder, nodes=16)
+    spec = replace(job.spec, footprint=Footprint(samples_per_round=1000))
+    assert fleet.executor.max_concurrent_jobs([replace(job, spec=spec)], cores=32) == 4 + 4
+
+
+def test_small_split_jobs_start_on_different_hosts(fleet: Fleet) -> None:
+    fleet.start(*(Host(name=name) for name in "abcdef"))
+    assert {name for _ in range(3) for name in fleet.start_job()} == set("abcdef")
+
+
+def test_each_host_learns_its_limits(fleet: Fleet) -> None:
+    fleet.start(Host(name="a", cores=3, memory="2GB"), Host(name="b"))
+    limits = [(agent.written[0].cores, agent.written[0].memory_bytes) for agent in fleet.agents.values()]
+    assert limits == [(3, 2_000_000_000), (None, None)]
 
 
 def test_the_largest_arm_and_the_free_memory_limit_the_jobs_of_a_host(fleet: Fleet) -> None:

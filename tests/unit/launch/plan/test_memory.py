@@ -94,6 +94,25 @@ def test_simultaneous_jobs_share_memory_and_leave_room_for_checkpoints() -> None
     assert [count_fitting_jobs([small, large], free) for free in (0, 129, 130)] == [1, 2, 3]
 
 
+def test_each_job_adds_trainers_until_the_pool_is_full() -> None:
+    """One to five jobs need 31, 62, 73, 74 and 75 bytes."""
+    job = MemoryEstimate({"models": 1}, {}, trainer={"training": 10}, workers=3, max_trainers=7)
+    assert job.total == 31
+    assert [count_fitting_jobs([job], free) for free in (61, 62, 72, 73, 75)] == [1, 2, 2, 3, 5]
+
+
+def test_a_host_starts_only_the_trainers_that_fit_into_its_memory() -> None:
+    job = MemoryEstimate({"models": 5}, {"data": 20}, trainer={"training": 10}, workers=8, max_trainers=8)
+    assert [job.fit_trainers(free).max_trainers for free in (0, 54, 55, 1000, None)] == [1, 2, 3, 8, 8]
+    assert job.fit_trainers(55).total == 55
+
+
+@pytest.mark.parametrize(("algorithm", "trainers"), [("dpsgd", 16), ("adpsgd", 32)])
+def test_asynchronous_jobs_may_have_spare_trainers(algorithm: str, trainers: int) -> None:
+    job = compose_job(make_algorithm_arm(algorithm), 1)
+    assert estimate_memory(job, job.arm.nodes, inline=False, cores=16).max_trainers == trainers
+
+
 def test_job_is_split_if_its_estimate_exceeds_the_memory_of_one_host() -> None:
     jobs = [make_job("dpsgd", nodes=100)] * 2
     hosts = Hosts(hosts=(Host(name="a"), Host(name="b")), source="hosts.toml")
@@ -136,6 +155,10 @@ class TestCommands:
         assert "optimizer state 2.47 MB" in output  # 100 nodes with 6,186 parameters
         assert "WARNING: decentral run would refuse to start on this machine: 100 nodes" in output
         assert re.search("may run out of memory: .* --executor inline", call("validate", free=1.5e9))
+
+    def test_the_option_memory_lowers_the_free_memory(self, call) -> None:
+        output = call("run", "--out", "runs", "--memory", "1GB", free=1e12, exit_code=3)
+        assert "but --memory or the hosts file allows only 1 GB" in output
 
     def test_validate_ignores_this_machine_if_there_are_hosts(self, call) -> None:
         Path("hosts.txt").write_text("server.invalid\n")
