@@ -118,7 +118,6 @@ done
 code=0
 wait "$run" || code=$?
 
-# Keep the file: if the signal was a preemption, Slurm requeues this script by itself.
 [[ -z $canceled ]] || exit "$code"
 
 # A run that was stopped exits with code 5, or with 143 if it was still loading.
@@ -127,6 +126,8 @@ if [[ -n $near_limit ]] && ((code == 5 || code == 143)); then
     if ((code == 5)) && [[ -f $DECENTRAL_RESUME_FILE ]]; then
         read_resume_file
     fi
+    # Slurm answers a requeue with SIGTERM to all processes of the job, which must not kill scontrol.
+    trap '' TERM
     if [[ -z $progress ]]; then
         problem='the run has saved no new work before the time limit, so it needs a longer --time'
     elif scontrol requeue "$job"; then
@@ -138,5 +139,6 @@ if [[ -n $near_limit ]] && ((code == 5 || code == 143)); then
     echo "cluster.sbatch: $problem. To continue, add your options for sbatch to this command:" >&2
     echo "sbatch launch/cluster.sbatch$(printf ' %q' "${arguments[@]}")" >&2
 fi
-rm -f -- "$DECENTRAL_RESUME_FILE"
+# An unfinished run keeps the file, because Slurm may still requeue this script, as after a preemption.
+((code != 0)) || rm -f -- "$DECENTRAL_RESUME_FILE"
 exit "$code"

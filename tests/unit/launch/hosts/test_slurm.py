@@ -95,11 +95,11 @@ class TestBatchScript:
     ) -> tuple[list[str], str]:
         """Run the script until the signal ``number``, and return the run's arguments and the errors.
 
-        The fake scontrol prints its arguments as an error.
+        The fake scontrol prints its arguments as an error. It and the script then get SIGTERM, as from Slurm.
         """
         folder = Path(tempfile.mkdtemp(dir=tmp_path))
         checkout = fake_checkout(folder, f'exec {shlex.quote(sys.executable)} -IS -c "$FAKE_RUN" "$@"')
-        (folder / "scontrol").write_text('#!/bin/sh\necho scontrol "$@" >&2; exit "${REFUSES:-0}"')
+        (folder / "scontrol").write_text(FAKE_SCONTROL)
         (folder / "scontrol").chmod(0o755)
         defaults = {"FAKE_RUN": FAKE_RUN, "SLURM_JOB_ID": "7", "VERDICT": "progress", "CODE": "5"}
         with monkeypatch.context() as patch:
@@ -121,6 +121,7 @@ class TestBatchScript:
         arguments, errors = self.stop_attempt(tmp_path, monkeypatch, signal.SIGUSR1)
         assert arguments == ["my.toml", "--part", "2/2", "--no-report", "--slurm"]
         assert "scontrol requeue 7_2\n" in errors
+        assert "the run is requeued and will continue" in errors
         arguments, _ = self.stop_attempt(
             tmp_path, monkeypatch, signal.SIGUSR1, SLURM_RESTART_COUNT="1", CODE="0"
         )
@@ -147,6 +148,7 @@ class TestBatchScript:
         _, errors = self.stop_attempt(tmp_path, monkeypatch, number, **variables)
         assert "scontrol" not in errors
         assert message in errors
+        assert (tmp_path / ".decentral-7.resume").exists()  # Slurm requeues a preempted job by itself.
 
     def test_the_resume_command_is_printed_if_slurm_refuses_to_requeue(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -252,6 +254,13 @@ def test_agent_starts_and_stops_through_a_fake_srun(monkeypatch: pytest.MonkeyPa
         terminate(child)
         assert time.monotonic() - start_s < 20
         assert child.returncode == -signal.SIGKILL
+
+
+FAKE_SCONTROL = """#!/bin/sh
+echo scontrol "$@" >&2
+[ -z "$REFUSES" ] || exit 1
+kill -TERM $PPID $$
+"""
 
 
 FAKE_SRUN = """
