@@ -106,7 +106,8 @@ class JobScheduler:
                 if running:  # A restart may have failed before the executor got the job.
                     on_wait = partial(self._use_waiting_time, interruption)
                     ended = self._executor.wait_for_job(display, interruption, on_wait)
-                    self._finish_job(*ended, may_retry=not interruption.count)
+                    stop_cause = _describe_interruption(interruption)
+                    self._finish_job(*ended, may_retry=not interruption.count, stop_cause=stop_cause)
             self._update_manifest(force=True)
         finally:
             self._executor.begin_shutdown()
@@ -117,7 +118,7 @@ class JobScheduler:
         if interrupted := [ended for _, ended in self._ended if ended.state == "interrupted"]:
             outcome = interrupted[0]
         elif interruption.count:
-            outcome = Outcome("interrupted", _INTERRUPTED, Interrupted.exit_code)
+            outcome = Outcome("interrupted", _describe_interruption(interruption), Interrupted.exit_code)
         return replace(
             outcome, distrust=tuple(f"{job.spec.name}: {reason}" for job, reason in self._untrusted_jobs)
         )
@@ -199,11 +200,13 @@ class JobScheduler:
             self._display.job_resumed(job.arm.name, job.seed, job.resumed.rounds, before_s)
         self._executor.start_job(job, self._display, interruption)
 
-    def _finish_job(self, job: Job, outcome: Outcome, *, may_retry: bool) -> None:
+    def _finish_job(
+        self, job: Job, outcome: Outcome, *, may_retry: bool, stop_cause: str = _INTERRUPTED
+    ) -> None:
         """Record how ``job`` has ended.
 
         If the cause of a failure lies outside the job and ``may_retry`` is true, the job may instead be
-        queued to run again.
+        queued to run again. ``stop_cause`` is recorded if a signal has interrupted the job.
         """
         display, wall_s = self._display, time.monotonic() - self._start_times_s.pop(job.number)
         if outcome.state == "failed" and may_retry:
@@ -217,6 +220,8 @@ class JobScheduler:
             outcome = replace(
                 outcome, state="interrupted", cause=_INTERRUPTED, exit_code=Interrupted.exit_code
             )
+        if outcome.cause == _INTERRUPTED:
+            outcome = replace(outcome, cause=stop_cause)
         if outcome.state == "done":
             outcome = _verify_and_sync(job, outcome)
         if outcome.state == "done":
@@ -277,6 +282,10 @@ class JobScheduler:
         self._unwritten = []
         self._manifest.write()
         self._next_write_s = time.monotonic() + _WRITE_PAUSE_FACTOR * (time.process_time() - start_s)
+
+
+def _describe_interruption(interruption: Interruption) -> str:
+    return "interrupted by SIGTERM" if interruption.is_by_sigterm else _INTERRUPTED
 
 
 def _describe_length(job: JobSpec) -> JobLength:

@@ -22,10 +22,14 @@ class Interruption:
     Args:
         counts_once: whether to ignore all signals after the first. A job's process may get the same Ctrl-C
             from the terminal and from its parent, which kills the process for an immediate shutdown.
+
+    Attributes:
+        is_by_sigterm: whether the first signal was SIGTERM, which usually comes from a scheduler.
     """
 
     def __init__(self, *, counts_once: bool = False) -> None:
         self.count = 0
+        self.is_by_sigterm = False
         self._counts_once = counts_once
         self._hung_up = False
         self._reader, self._writer = socket.socketpair()  # Windows cannot wait for a pipe
@@ -88,6 +92,8 @@ class Interruption:
                 return
         if self._counts_once and self.count:
             return
+        if not self.count:
+            self.is_by_sigterm = signum == signal.SIGTERM
         self.count += 1
         self._writer.send(b"!")
         if self._callback is not None:

@@ -37,7 +37,7 @@ class FakeClock:
 
 def make_interruption(count: int = 0) -> Any:
     """Return a replacement for an ``Interruption`` that has received ``count`` signals."""
-    return SimpleNamespace(count=count, drain=lambda: None, on_signal=nullcontext)
+    return SimpleNamespace(count=count, is_by_sigterm=False, drain=lambda: None, on_signal=nullcontext)
 
 
 def make_job(folder: Path, seed: int = 1, **tables: Any) -> Job:

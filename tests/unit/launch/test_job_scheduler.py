@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -200,6 +201,13 @@ def test_after_ctrl_c_running_jobs_are_awaited_and_none_starts(
     assert run.events == [1, 2, -1, -2]
     assert [each.state for each in run.recorded] == [state, "done"]
     assert (result.state, result.exit_code) == ("interrupted", 5)
+
+
+@pytest.mark.parametrize("outcome", [DONE, KILLED, Outcome("interrupted", "interrupted by the user", 5)])
+def test_sigterm_is_not_blamed_on_the_user(outcome: Outcome, run: ScriptedRun) -> None:
+    run.before_end = lambda: signal.raise_signal(signal.SIGTERM)
+    with Interruption().installed() as run.interruption:
+        assert run.schedule(outcome).cause == "interrupted by SIGTERM"
 
 
 def test_the_executor_shuts_down_after_an_unexpected_error(run: ScriptedRun) -> None:
