@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import threading
 import time
 from collections.abc import Callable
@@ -21,6 +22,14 @@ from decentral.transport.channels import HEARTBEAT_INTERVAL_S
 _FIRST_PAUSE_S = 1.0
 _MAX_PAUSE_S = 20.0
 """The pause between two attempts to reach a host doubles up to this many seconds."""
+FIRST_REFUSAL_PAUSE_S = 300.0
+_MAX_REFUSAL_PAUSE_S = 3600.0
+"""The pauses after a refused login are much longer, because many sites ban a user after a few refusals."""
+_REFUSAL = re.compile(
+    r"Permission denied \([a-z][\w,@.-]*\)|Too many authentication failures|Host key verification failed"
+    r"|Your (account|password) has expired"
+)
+"""How ssh reports a login that will keep failing until the user acts."""
 
 
 class CodeSnapshot:
@@ -60,6 +69,7 @@ class Reconnection:
     Attributes:
         has_tried: whether the first attempt is over.
         problem: why the latest attempt has failed.
+        refusal: ssh's reason if the latest attempt was a refused login, and otherwise empty.
     """
 
     def __init__(
@@ -72,6 +82,7 @@ class Reconnection:
     ) -> None:
         self.has_tried = False
         self.problem = ""
+        self.refusal = ""
         self._host = host
         self._starter = starter.copy()
         self._initialize = initialize
@@ -99,10 +110,15 @@ class Reconnection:
 
     def _run(self) -> None:
         pause_s = _FIRST_PAUSE_S
+        refusal_pause_s = FIRST_REFUSAL_PAUSE_S
         while (connection := self._try_to_connect()) is None:
+            refusal = _REFUSAL.search(self.problem)
+            self.refusal = refusal[0] if refusal else ""
             self.has_tried = True
-            if self._closed.wait(pause_s):
+            if self._closed.wait(refusal_pause_s if refusal else pause_s):
                 return
+            if refusal:
+                refusal_pause_s = min(2 * refusal_pause_s, _MAX_REFUSAL_PAUSE_S)
             pause_s = min(2 * pause_s, _MAX_PAUSE_S)
             self._starter = self._starter.copy()
         self._connection = connection

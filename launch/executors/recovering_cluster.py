@@ -9,7 +9,7 @@ from typing import Any
 from decentral.errors import ConfigError, Interrupted, ProcessKilled
 from decentral.launch.executors.agent_connection import AgentConnection
 from decentral.launch.executors.cluster import HANDSHAKE_TIMEOUT_S, ClusterExecutor
-from decentral.launch.executors.reconnection import CodeSnapshot, Reconnection
+from decentral.launch.executors.reconnection import FIRST_REFUSAL_PAUSE_S, CodeSnapshot, Reconnection
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.placement import Placement, place_job
 from decentral.launch.hosts.requirements import check_job_on_hosts
@@ -147,8 +147,19 @@ class RecoveringExecutor(ClusterExecutor):
                 if name in self._whole_job_hosts:
                     self._eligible_hosts[name] = returned.facts
                 display.note(f"host {name} is connected again")
+        self._show_refusals(display)
         for loop in () if self._one_host_per_job else self._running.values():
             loop.returned_hosts = sorted(self._connections.keys() - set(loop.offered_hosts))
+
+    def _show_refusals(self, display: Progress) -> None:
+        refusals = {name: each.refusal for name, each in self._missing_hosts.items()}
+        display.refused_logins = {name: reason for name, reason in refusals.items() if reason}
+        for name, reason in display.refused_logins.items():
+            display.note_once(
+                f"the login to host {name} is refused: {reason}; make sure that ssh works without a prompt, "
+                f"also after you log out. The next attempt is in {FIRST_REFUSAL_PAUSE_S / 60:g} minutes, and "
+                "later attempts are less frequent."
+            )
 
     def _show_silence(self, connection: AgentConnection, display: Progress) -> None:
         name = connection.name

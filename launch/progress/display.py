@@ -298,6 +298,8 @@ class Progress:
         self.jobs: dict[tuple[str, int], JobProgress] = {}
         self.silent_hosts: Collection[str] = ()
         """The hosts that have missed several heartbeats, and that the launcher is still waiting for."""
+        self.refused_logins: Mapping[str, str] = {}
+        """The reason that ssh gives for each lost host that refuses a new login."""
         self.jobs_may_stop = False
         """Whether jobs can stop at the target, before their last round."""
         self.lengths: Mapping[str, JobLength] = {}
@@ -831,6 +833,7 @@ class LiveFile(View):
             "ended": sum(job.ended_s is not None for job in progress.jobs.values()),
             "job": running[0] if running else None,
             "others": running[1:],  # the other jobs that run at the same time
+            "refused_logins": progress.refused_logins,
         }
         with suppress(PreflightError):  # only a failure to write the logs should end the run
             # frequent, so not flushed to disk

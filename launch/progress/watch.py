@@ -397,6 +397,8 @@ def _live_lines(status: RunStatus, live: dict[str, Any], now_s: float) -> Iterat
             )
         for stall in job["stalls"]:
             yield f"  stalled  {stall['name']} {stall['what']} (for {now_s - stall['since_s']:.0f} s so far)"
+    for name, reason in live.get("refused_logins", {}).items():
+        yield f"  host     {name}: the login is refused: {reason}"
     if now_s - live["written_s"] > STALE_WARNING_S:
         yield f"  note     the launcher has not reported progress for {now_s - live['written_s']:.0f} s"
 

@@ -115,7 +115,9 @@ class Fleet:
         return self.agents[host.name]
 
     def _reconnect(self, host: Host, *_: object) -> Mock:
-        self.reconnections[host.name] = Mock(has_tried=True, problem="no route", take=lambda: None)
+        self.reconnections[host.name] = Mock(
+            has_tried=True, problem="no route", refusal="", take=lambda: None
+        )
         return self.reconnections[host.name]
 
     def _create_loop(self, number: int, job: Job, agents: object, placement: Placement, **_: Any) -> FakeLoop:
@@ -426,3 +428,18 @@ def test_timing_is_checked_for_every_real_time_job_that_has_run(
     fleet.start_job(run={"clock": clock})
     fleet.loops[-1].end("failed" if exit_code else "done", exit_code=exit_code)
     assert fleet.wait_for_outcome().distrust == (("too slow",) if is_checked else ())
+
+
+def test_a_refused_login_is_reported_once_and_shown_until_the_host_returns(fleet: Fleet) -> None:
+    reason = "Permission denied (publickey)"
+    fleet.start()
+    fleet.lose("b")
+    fleet.reconnections["b"].refusal = reason
+    fleet.poll()
+    fleet.poll()
+    (note,) = fleet.display.notes
+    assert note.startswith(f"the login to host b is refused: {reason}; ")
+    assert fleet.display.refused_logins == {"b": reason}
+    fleet.bring_back("b")
+    fleet.poll()
+    assert fleet.display.refused_logins == {}

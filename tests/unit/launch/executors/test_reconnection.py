@@ -76,6 +76,27 @@ def test_the_pause_between_attempts_doubles_up_to_20_seconds(attempts: Attempts)
     assert failing.take() is None
 
 
+@pytest.mark.parametrize(
+    "reason",
+    [
+        "Permission denied (publickey,gssapi-with-mic)",
+        "Too many authentication failures",
+        "Host key verification failed",
+    ],
+)
+def test_a_refused_login_is_rarely_repeated(reason: str, attempts: Attempts) -> None:
+    refused = PreflightError(f"host a: it ended with exit code 255: ann@a: {reason}.; ssh a true must work")
+    assert attempts.run(UNREACHABLE, *[refused] * 6).refusal == reason
+    assert attempts.pauses_s == [1, 300, 600, 1200, 2400, 3600, 3600]
+
+
+def test_an_unwritable_folder_is_not_a_refused_login(attempts: Attempts) -> None:
+    refused = PreflightError("host a: Permission denied (publickey).")
+    unwritable = PreflightError("host a: cannot write in /x: Permission denied; set folder for this host")
+    assert attempts.run(refused, unwritable).refusal == ""
+    assert attempts.pauses_s == [300, 2]
+
+
 def test_a_new_agent_is_initialized_and_handed_over_once(attempts: Attempts) -> None:
     agent = Mock()
     succeeding = attempts.run(OSError(), agent)

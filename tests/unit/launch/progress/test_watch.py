@@ -35,6 +35,14 @@ class TestStatus:
         assert "EL seed 1: node 3 on host h2 is stopped (SIGSTOP) (for 12.0 s)" in text
         assert (status_as_json(status)["life"], status_as_json(status)["live"]) == ("ended", None)
 
+    def test_a_refused_login_is_shown_even_if_no_job_runs(self, tmp_path: Path) -> None:
+        run = run_folder(tmp_path / "run", launcher=vars(Launcher.current()))
+        display = Progress()
+        display.refused_logins = {"h2": "Permission denied (publickey)"}
+        LiveFile(RunFolder(run)).draw(display)
+        lines = list(status_lines(read_status(run)))
+        assert "  host     h2: the login is refused: Permission denied (publickey)" in lines
+
     @pytest.mark.slow
     def test_running_run_shows_progress_hosts_and_stalls(
         self, launcher: subprocess.Popen[str], tmp_path: Path
