@@ -12,13 +12,15 @@ from contextlib import contextmanager
 
 from decentral.errors import RunFailed
 
-_OUT_OF_MEMORY = re.compile(r"(CUDA|HIP)( error:)? out of memory|CU\w+_ALLOC(ATION)?_FAILED")
+_OUT_OF_MEMORY = re.compile(r"(CUDA|HIP)( driver)?( error:)? out of memory|CU\w+_ALLOC(ATION)?_FAILED")
 """How torch's allocator, the driver, cuBLAS and cuDNN report that a GPU is full."""
 MAX_FILLED_FRACTION = 0.5
 """Optimizer state and samples stay on a GPU until the peak use reaches this fraction of the available memory.
 
 The rest is a reserve for evaluations, other jobs and fragmentation.
 """
+_current_gpu: str | None = None
+"""The device that ``start_gpu`` has selected. Errors name it, because CUDA may not answer on a full GPU."""
 
 
 def list_gpus() -> list[str]:
@@ -36,6 +38,8 @@ def start_gpu(device: str) -> None:
     """Make ``device`` the current GPU of this process, and select torch's deterministic kernels."""
     import torch
 
+    global _current_gpu  # noqa: PLW0603 - the current GPU is a property of the process
+    _current_gpu = device
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # Reproducible matrix products need this.
     torch.use_deterministic_algorithms(mode=True, warn_only=True)
     torch.backends.cudnn.benchmark = False  # The fastest kernel depends on the load of the GPU.
@@ -99,8 +103,29 @@ def explain_gpu_memory(when: str, advice: str) -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        if not _OUT_OF_MEMORY.search(str(error)):
+        if not is_gpu_full(error):
             raise
-        raise RunFailed(
-            f"the GPU ran out of memory {when}; {advice}, or choose another GPU with train.device. {error}"
-        ) from error
+        raise RunFailed(describe_full_gpu(error, when, advice)) from error
+
+
+def is_gpu_full(error: BaseException) -> bool:
+    """Return whether ``error`` is a report from torch that a GPU has run out of memory."""
+    return isinstance(error, RuntimeError | MemoryError) and bool(_OUT_OF_MEMORY.search(str(error)))
+
+
+def describe_full_gpu(error: BaseException, when: str, advice: str) -> str:
+    """Return the message for a full GPU, which names the GPU. The launcher adds the name of the host."""
+    return (
+        f"{_name_current_gpu()} ran out of memory {when}; {advice}, or choose another "
+        f"GPU with train.device. nvidia-smi shows whether other programs use this GPU. {error}"
+    )
+
+
+def _name_current_gpu() -> str:
+    """Return a name such as ``GPU 3 (cuda:1)``. The numbers differ if some GPUs of the machine are hidden."""
+    if _current_gpu is None:
+        return "a GPU"
+    index = int(_current_gpu.partition(":")[2] or 0)
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
+    number = dict(enumerate(visible)).get(index) or index
+    return f"GPU {number} ({_current_gpu})"

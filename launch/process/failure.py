@@ -7,6 +7,7 @@ import traceback
 from decentral.errors import DecentralError, ProcessKilled, RunFailed, is_out_of_memory
 from decentral.launch.protocol import ErrorReport
 from decentral.system import read_memory_limits
+from decentral.training.gpu import describe_full_gpu, is_gpu_full
 
 MAX_ERROR_CHARACTERS = 20_000
 """The maximum length of a reported error message, and also of its traceback."""
@@ -40,6 +41,8 @@ def summarize_error(error: BaseException) -> str:
     """
     if isinstance(error, DecentralError):
         return str(error)
+    if is_gpu_full(error):
+        return describe_full_gpu(error, "during the job", "use a smaller model or smaller batches")
     summary = "".join(traceback.format_exception_only(error)).strip()
     if not is_out_of_memory(error):
         return summary

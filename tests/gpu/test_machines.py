@@ -107,7 +107,7 @@ def test_lack_of_memory_names_the_key_to_change(machine: Machine) -> None:
     fitting, *failed = json.loads(manifest.read_bytes())["jobs"]
     assert fitting["state"] == "done"
     for job in failed:
-        assert "the GPU ran out of memory" in job["cause"]
+        assert "GPU 0 (cuda:0) ran out of memory" in job["cause"]
         assert job["arm"] in job["cause"].partition(";")[2].partition(",")[0]
 
 
@@ -180,7 +180,7 @@ def test_doctor_reports_the_full_gpus_of_a_host(machine: Machine) -> None:
     write_host(machine)
     machine.write({"gpu": ON_GPU})
     output = machine.call("doctor", "gpu.toml", "--hosts", "hosts.toml", exit_code=3, STRICT_GPU_MB="0")
-    assert "host gpu1: training on cuda:1 fails: the GPU ran out of memory" in output
+    assert "host gpu1: training on cuda:1 fails: GPU 2 (cuda:1) ran out of memory" in output
     assert "cuda:2" not in output
 
 
