@@ -136,6 +136,7 @@ class DeploymentPlan:
         platform: the host's system and Python version.
         extras: further packages that the experiment imports and the host still lacks, or None.
         warning: a message if a group can change the host's folder, or None.
+        unmet_requirements: the requirements of decentral that the host's Python does not meet by itself.
     """
 
     host: Host
@@ -147,6 +148,7 @@ class DeploymentPlan:
     platform: Platform
     extras: ExtraPackages | None = None
     warning: str | None = None
+    unmet_requirements: Sequence[str] = ()
 
 
 def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: Software) -> DeploymentPlan:
@@ -172,10 +174,10 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     if not compatible:  # dependencies differ between platforms
         base = resolve_dependencies(software.required, host_platform.markers)
         needs = [need.for_platform(host_platform.markers, base) for need in needs]
-    if host.python is not None:
-        if missing := software.find_missing(versions):
-            hint = "install them, or remove python for this host to get a new environment"
-            problems.append(f"python = {host.python} lacks {', '.join(missing)}; {hint}")
+    unmet_requirements = software.find_missing(versions)
+    if host.python is not None and not unmet_requirements:
+        # The user's environment keeps its own versions, and gets only what the run cannot start without.
+        needs = [need for need in needs if need.certain and need.module not in facts["modules"]]
     elif versions != software.versions:
         name = _choose_name(software.environment_name(facts["soabi"], facts["libc"]), facts)
         packages = f"{folder}/{name}"
@@ -185,7 +187,7 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
             copies[PACKAGES] = packages, software.package_files
         if pip and (conflict := find_python_conflict(base, host_platform.python)):
             problems.append(f"{conflict}; {_SAME_PYTHON_HINT}")
-    extras, extras_problems = _plan_extras(kind, host, facts, needs, compatible=compatible)
+    extras, extras_problems = _plan_extras(kind, facts, needs, compatible=compatible)
     extras_folder, problems = None, [*problems, *extras_problems]
     if extras is not None:
         name = _choose_name(extras.folder_name(facts["soabi"], facts["libc"]), facts)
@@ -207,7 +209,16 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     obstacles = list(_find_obstacles(kind, folder, missing, facts))
     problems += obstacles or _check_disk_space(facts, software, extras, pip=pip, copy=PACKAGES in copies)
     return DeploymentPlan(
-        host, paths, copies, pip, versions, problems, host_platform, extras, facts.get("permission_warning")
+        host,
+        paths,
+        copies,
+        pip,
+        versions,
+        problems,
+        host_platform,
+        extras,
+        facts.get("permission_warning"),
+        unmet_requirements,
     )
 
 
@@ -235,9 +246,9 @@ def _plan_data(
 
 
 def _plan_extras(
-    kind: HostKind, host: Host, facts: Mapping[str, Any], needs: Sequence[NeededModule], *, compatible: bool
+    kind: HostKind, facts: Mapping[str, Any], needs: Sequence[NeededModule], *, compatible: bool
 ) -> tuple[ExtraPackages | None, list[str]]:
-    """Decide how ``host`` gets extra packages, which the experiment imports but decentral does not require.
+    """Decide how a host gets extra packages, which the experiment imports but decentral does not require.
 
     ``needs`` lists the imported modules. ``compatible`` says whether compiled packages from the launcher's
     machine also work on the host.
@@ -251,10 +262,8 @@ def _plan_extras(
     for need in needs:
         if kind.shared_disk_hint:
             remedy = "install it for that Python, because hosts with a shared disk get no copies"
-        elif host.python is not None:
-            remedy = "install it for that Python, or remove python for this host"
         elif obstacle := need.find_obstacle(compatible=compatible):
-            hint = "install it there, or set python = ... for this host"
+            hint = "install it there, or set python = ... for this host to a Python that has it"
             remedy = f"it cannot be copied, because {obstacle}; {hint}"
         elif not compatible and (conflict := find_python_conflict(need.distributions, python)):
             remedy = f"{conflict}; {_SAME_PYTHON_HINT}"
@@ -305,7 +314,7 @@ def _check_disk_space(
     ``pip`` and ``copy`` say how the host gets the packages that decentral requires, if it lacks them.
     """
     needed_bytes = 0 if extras is None else total_file_bytes(extras.files) * 9 // 8
-    hint = "free space, or set folder or python for this host"
+    hint = "free space, or set folder for this host"
     if pip and "torch" in software.versions and not facts.get("cpu_index"):
         needed_bytes += _PIP_CUDA_BYTES
         hint += (
@@ -653,6 +662,13 @@ def _describe_plans(plans: Sequence[DeploymentPlan], software: Software) -> Iter
     shared = next((plan for plan in plans if plan.warning), None)
     if shared is not None and shared.warning != software.user_modules.find_permission_warning():
         yield str(Note.warning(f"on {shared.host.name}: {shared.warning}"))
+    for plan in plans:
+        if plan.host.python is not None and (plan.pip or PACKAGES in plan.copies):
+            yield (
+                f"host {plan.host.name}: python = {plan.host.python} lacks packages such as "
+                f"{plan.unmet_requirements[0]}, so the run uses the launcher's versions of all packages from "
+                "a separate folder"
+            )
     for label in (CODE, PACKAGES):
         if names := [plan.host.name for plan in plans if label in plan.copies]:
             size = f": {software.package_bytes >> 20} MiB each" if label == PACKAGES else ""

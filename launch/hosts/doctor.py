@@ -279,11 +279,11 @@ def describe_abilities(default_executor: str, *, compiled: bool) -> Iterator[str
 
 def _describe_packages(report: HostReport, software: Software) -> str:
     plan = report.plan
-    if plan.host.python is None and not plan.host.local:
-        if plan.paths.packages is None:
-            return "those here"
+    if plan.paths.packages is not None and not plan.host.local:
         by_pip = "by pip (needs a package index)" if plan.pip else "ready"
         return f"private, {'to be copied' if PACKAGES in plan.copies else by_pip}"
+    if plan.host.python is None and not plan.host.local:
+        return "those here"
     if missing := software.find_missing(report.facts["packages"]):
         return f"{len(missing)} of {len(software.required)} missing"
     return f"all {len(software.required)}"

@@ -453,6 +453,8 @@ _HOST_LINE = re.compile(
     r"(?: max[-_]slots ?= ?[0-9]+| [^ @]+@[^ @]+ [^ ]+)?"
 )
 """Matches one line of a plain host list, after its whitespace has been reduced to single spaces."""
+_LIKELY_PORT = re.compile(r":(22|222|[0-9]{4,5})\b")
+"""Matches a number after a host's name that is more likely an ssh port than a number of cores."""
 
 
 def load_hosts(path: Path) -> Hosts:
@@ -530,7 +532,7 @@ def _parse_plain_list(path: Path, lines: Sequence[str]) -> list[dict[str, Any]]:
 
     The core count of a host is determined as follows:
 
-    * A number after the name is the core count, as in ``gpu1:8``.
+    * A number after the name is the core count, as in ``gpu1:8``. A likely ssh port is refused.
     * If the file repeats any name, each line without a number counts as one core.
     * Otherwise the count is left unset, and is detected on the host later. In a batch job, only the cores
       that were allocated to the batch job are detected.
@@ -554,6 +556,15 @@ def _parse_plain_list(path: Path, lines: Sequence[str]) -> list[dict[str, Any]]:
             problem = (
                 f"line {number} must be a host name with an optional number of cores, "
                 f"not {format_toml_value(line)}"
+            )
+            problems.append(format_problem("hosts", path, problem, hint))
+        elif match and (port := _LIKELY_PORT.match(line, match.end("names"))):
+            problem = (
+                f"{port[1]} in line {number} looks like an ssh port, but a colon gives the number of cores"
+            )
+            hint = (
+                f'for a port, write "Port {port[1]}" in ~/.ssh/config or port = {port[1]} in a TOML hosts '
+                f'file; for cores, write "{match["names"]} slots={port[1]}"'
             )
             problems.append(format_problem("hosts", path, problem, hint))
     if problems:

@@ -260,6 +260,6 @@ def import_user_modules(modules: Iterable[str]) -> None:
             cause = f"{type(error).__name__}: {error}".replace("\n", " ")
             raise PreflightError(
                 f"module {module} cannot be imported by {sys.executable} ({cause}); install what it "
-                "needs there, set python = ... for this host, or import its neighboring modules at the "
-                "top of the file"
+                "needs there, set python = ... for this host to a Python that has it, or import its "
+                "neighboring modules at the top of the file"
             ) from error

@@ -231,9 +231,15 @@ def test_unusable_host_settings_are_rejected(settings: dict[str, str], pattern: 
         lab.deploy(lab.host("h1", **settings))
 
 
-def test_a_chosen_python_without_the_packages_is_rejected(lab: Lab) -> None:
-    with pytest.raises(PreflightError, match=r"^host h1: .*lacks msgpack>=1\.0 \(has none\); install"):
-        lab.deploy(lab.host("h1", python=lab.bare_python))
+@pytest.mark.slow
+def test_a_chosen_python_without_the_packages_gets_copies_and_is_not_changed(lab: Lab) -> None:
+    environment = Path(lab.bare_python).parents[1]
+    files_before = set(environment.rglob("*"))
+    (place,) = lab.deploy(lab.host("h1", python=lab.bare_python))
+    assert place.python == lab.bare_python
+    assert module_path(place, "msgpack").startswith(f"{place.folder}/env-")
+    assert any("lacks packages such as msgpack>=1.0 (has none)" in line for line in lab.messages)
+    assert set(environment.rglob("*")) == files_before
 
 
 @pytest.mark.slow

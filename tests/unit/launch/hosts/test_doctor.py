@@ -60,7 +60,7 @@ def test_a_bare_host_gets_code_and_packages(look: dict[str, Any]) -> None:
     [
         ({"unwritable": "No space left on device"}, "No space left on device; set folder"),
         ({"unsafe": "/home belongs to another user"}, "run chmod go-w on it if it is yours"),
-        ({"disk_free": 100 << 20}, "free; free space, or set folder or python for this host"),
+        ({"disk_free": 100 << 20}, "free; free space, or set folder for this host"),
         ({**INCOMPATIBLE_PYTHON, "cpu_index": False, "disk_free": 5 << 30}, "its packages need 8192 MiB"),
         ({**INCOMPATIBLE_PYTHON, "cpu_index": True, "disk_free": 1 << 30}, "its packages need 2048 MiB"),
     ],

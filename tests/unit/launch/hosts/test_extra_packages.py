@@ -17,7 +17,7 @@ import pytest
 from decentral import probe
 from decentral.errors import PreflightError
 from decentral.launch.hosts.deploy import HostPaths, plan_host
-from decentral.launch.hosts.hosts import Host, Slurm
+from decentral.launch.hosts.hosts import Host, Slurm, Ssh
 from decentral.launch.hosts.software import Software
 from decentral.launch.user_code.user_modules import UserModules, find_user_modules, locate_module
 from tests.support.folder_hosts import Lab, checkout, lab
@@ -145,10 +145,38 @@ def test_packages_imported_by_a_user_module_are_copied(
     (place,) = lab.deploy(lab.host("h1"), user_modules=user_modules)
     assert modules_at(place) == {"fake_top", "fake_late"}
     assert output_at(place, "import fake_mine; print(fake_mine.later())") == "3\n"
-    # A Python that is set in the hosts file only has to provide the unconditional imports.
-    with pytest.raises(PreflightError, match=r"^host h2: .* lacks fake_top, .*remove python for this host$"):
-        lab.deploy(lab.host("h2", python=sys.executable), user_modules=user_modules)
-    assert os.listdir(lab.path / "h2") == []
+
+
+@pytest.mark.parametrize(
+    ("has_requirements", "modules", "copied"),
+    [
+        (False, [], {"fake-top-dist", "fake-late-dist"}),
+        (True, [], {"fake-top-dist"}),
+        (True, ["fake_top"], set()),
+    ],
+    ids=["bare", "lacks an import", "complete"],
+)
+def test_a_chosen_python_gets_the_packages_that_it_lacks(
+    has_requirements: bool,
+    modules: list[str],
+    copied: set[str],
+    *,
+    site: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The host's versions differ from the launcher's, which is no reason to copy a package."""
+    monkeypatch.setattr("importlib.metadata.requires", lambda name: ["msgpack>=1.0"])
+    install(site, distribution("fake_top") | distribution("fake_late"))
+    code = "import fake_top\ndef later():\n    import fake_late\n"
+    software = Software(make_user_module(code, tmp_path, monkeypatch))
+    host = Host(name="h1", python=sys.executable, folder=str(tmp_path / "folder"))
+    facts = probe.look(software.look_request(Ssh(), host)) | {"unsafe": None, "modules": modules}
+    facts["packages"] = {"msgpack": "99"} if has_requirements else {}
+    plan = plan_host(Ssh(), host, facts, software)
+    assert plan.problems == []
+    assert (plan.paths.packages is None) == has_requirements
+    assert set(plan.extras.copied if plan.extras else ()) == copied
 
 
 @pytest.mark.slow

@@ -293,6 +293,14 @@ class TestFiles:
         assert "line 3 must be a host name" in problem
         assert "gpu1 slots=8" in problem
 
+    @pytest.mark.parametrize("number", [22, 222, 2222, 50022])
+    def test_a_likely_port_is_not_read_as_cores(self, number: int, write) -> None:
+        (problem,) = problems_of(write(f"gpu1:224\nann@gpu2:{number}\n", "hosts"))
+        assert f"{number} in line 2 looks like an ssh port" in problem
+        assert f"port = {number}" in problem
+        assert f'"gpu2 slots={number}"' in problem
+        assert cores_in(write(f"gpu2 slots={number}\n", "hosts")) == [("gpu2", number)]
+
     def test_two_users_of_one_host_are_refused(self, write) -> None:
         (problem,) = problems_of(write("ann@h1\nbob@h1\n", "hosts"))
         assert 'host.name = "h1": 2 hosts have this name' in problem
