@@ -481,7 +481,7 @@ _HOST_LINE = re.compile(
     r"(?: max[-_]slots ?= ?[0-9]+| [^ @]+@[^ @]+ [^ ]+)?"
 )
 """Matches one line of a plain host list, after its whitespace has been reduced to single spaces."""
-_LIKELY_PORT = re.compile(r":(22|222|[0-9]{4,5})\b")
+_LIKELY_PORT = re.compile(r":([0-9]{4,5})\b")
 """Matches a number after a host's name that is more likely an ssh port than a number of cores."""
 
 

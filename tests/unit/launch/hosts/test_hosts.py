@@ -293,9 +293,9 @@ class TestFiles:
         assert "line 3 must be a host name" in problem
         assert "gpu1 slots=8" in problem
 
-    @pytest.mark.parametrize("number", [22, 222, 2222, 50022])
+    @pytest.mark.parametrize("number", [2222, 50022])
     def test_a_likely_port_is_not_read_as_cores(self, number: int, write) -> None:
-        (problem,) = problems_of(write(f"gpu1:224\nann@gpu2:{number}\n", "hosts"))
+        (problem,) = problems_of(write(f"gpu1:22\nann@gpu2:{number}\n", "hosts"))
         assert f"{number} in line 2 looks like an ssh port" in problem
         assert f"port = {number}" in problem
         assert f'"gpu2 slots={number}"' in problem
