@@ -74,6 +74,7 @@ class JobScheduler:
         self._manifest, self._executor, self._display, self._cores = manifest, executor, display, cores
         specs = {job.arm.name: job.spec for job in jobs}
         self._lengths = {name: _describe_length(spec) for name, spec in specs.items()}
+        self._threads = {job.number: job.arm.train.threads for job in jobs}
         self._start_times_s: dict[int, float] = {}
         self._restarts = defaultdict[int, RestartHistory](RestartHistory)
         self._host_returns = 0
@@ -126,10 +127,17 @@ class JobScheduler:
         """Start as many of the waiting jobs as fit on the hosts."""
         self._host_returns = self._executor.host_returns
         while self._waiting and len(self._start_times_s) < self._max_concurrent and not interruption.count:
+            if self._executor.counts_threads and not self._has_cores_for(self._waiting[0]):
+                return
             if not self._executor.is_nonblocking:
                 self._update_manifest(force=True)
             self._free_disk_space()
             self._start_job(self._waiting.popleft(), interruption)
+
+    def _has_cores_for(self, job: Job) -> bool:
+        """Return whether the threads of ``job`` fit on the cores beside those of the running jobs."""
+        threads = [self._threads[number] for number in (*self._start_times_s, job.number)]
+        return len(threads) == 1 or max(threads) == 1 or sum(threads) <= self._cores
 
     def _use_waiting_time(self, interruption: Interruption) -> None:
         self._update_manifest()

@@ -158,6 +158,8 @@ def _hash_settings(job: Job, digests: dict[object, str]) -> str:
     table = replace_arm_paths(arm, files).model_dump(mode="json", exclude=_IGNORED_SETTINGS)
     if arm.train.device != "cpu":  # On a GPU, the number of batched models affects the rounding.
         table["train"]["together"] = arm.train.together
+    if arm.train.threads == 1:  # Earlier releases lack this key, and their settings must count as equal.
+        del table["train"]["threads"]
     training = job.spec.training
     task = arm.data.name, repr(training.task)  # tasks of two modules can have the same repr
     if task not in digests:

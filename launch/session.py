@@ -40,6 +40,7 @@ from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment, arm_folder_names
 from decentral.launch.experiment.sweep import tuned_scenario_notes
 from decentral.launch.hosts.hosts import Hosts
+from decentral.launch.hosts.placement import usable_cores
 from decentral.launch.hosts.remote import ENVIRONMENT, spawn
 from decentral.launch.hosts.requirements import (
     check_facts,
@@ -59,6 +60,7 @@ from decentral.launch.plan.engine_choice import (
 )
 from decentral.launch.plan.executor_choice import adapt_executor, choose_executor
 from decentral.launch.plan.fairness import describe_unequal_jobs
+from decentral.launch.plan.idle_cores import suggest_threads
 from decentral.launch.plan.memory_plan import measure_footprints, warn_about_memory
 from decentral.launch.plan.mixing_matrices import describe_spectral_gaps
 from decentral.launch.plan.notes import collect_notes, estimate_tcp_effect
@@ -392,6 +394,7 @@ def _start_run(
     for warning in describe_unequal_jobs(study.jobs, experiment):
         display.show(Note.warning(warning))
     with _open_session(study.jobs, options, display, cluster) as session:
+        _note_idle_cores(study.jobs, session)
         arms = (untuned or experiment).arms
         input_files = {path: content for arm in arms for path, content in read_input_files(arm).items()}
         code = (options.repeats and options.repeats.code) or collect_user_code(arms)
@@ -566,6 +569,16 @@ def _open_session(
                 host_facts = cluster.wait_for_hosts(interruption)
                 max_jobs = _spread_jobs(specs, options, display, cluster, host_facts)
             yield Session(options, display, cluster, host_facts, interruption, max_jobs)
+
+
+def _note_idle_cores(specs: Sequence[JobSpec], session: Session) -> None:
+    """Point to ``train.threads`` if a long job would leave most cores of the connected hosts idle."""
+    options = session.options
+    detected = {name: facts["cores"] for name, facts in session.hosts.items()}
+    cores = detected if options.hosts is None else usable_cores(options.hosts.hosts, detected)
+    inline = options.executor == "inline"
+    for note in suggest_threads(specs, [cores[name] for name in detected], inline=inline):
+        session.display.show(note)
 
 
 def _check_resources(specs: Sequence[JobSpec], options: RunOptions, display: Progress) -> None:

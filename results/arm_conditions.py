@@ -56,7 +56,7 @@ class Conditions:
     @cached_property
     def values(self) -> dict[str, Any]:
         """The settings by their dotted keys, without those that do not affect the job's conditions."""
-        values = {"mobility.name": None, **dict(_flatten(self.settings))}
+        values = {"mobility.name": None, "train.threads": 1, **dict(_flatten(self.settings))}
         unused = ["data.verify"]
         if not values.get("compute.slow_nodes"):
             unused += ["compute.slow_factor", "compute.slow_which"]
@@ -136,6 +136,9 @@ def _compare_speeds(jobs: Sequence[Conditions]) -> Iterator[Difference]:
     """Yield a difference if the jobs need different times to train on one sample."""
     timed = [job for job in jobs if not job.is_measured and job.steps and job.compute_s]
     measured = [job for job in jobs if job.is_measured]
+    for clause in _compare_key(measured, "train.threads"):
+        details = f"their training times are measured, and {clause}"
+        yield Difference("processor speed", details, "Give all arms the same train.threads.")
     has_one_batch = len({job.values["train.batch"] for job in timed}) == 1
     is_equal = _are_close([job.step_s / job.samples_per_step for job in timed]) or (
         has_one_batch and _are_close([job.step_s for job in timed])

@@ -97,6 +97,7 @@ class Sgd:
         gpu_slots: the most models that a GPU may train in one batched step, or 0 if the job trains on a CPU.
         node: the node that trains. On a GPU, it determines the position of the model in a batched step.
         precision: the number format in which a step computes.
+        threads: the number of threads with which torch computes a step on a CPU.
     """
 
     lr: float
@@ -113,6 +114,12 @@ class Sgd:
     gpu_slots: int = field(default=0, repr=False, compare=False)
     node: int = field(default=0, repr=False, compare=False)
     precision: Precision = "float32"
+    threads: int = 1
+
+    @property
+    def used_threads(self) -> int:
+        """The number of CPU threads that a step really uses, which is 1 if the job trains on a GPU."""
+        return 1 if self.gpu_slots else self.threads
 
     @property
     def plain(self) -> bool:

@@ -353,7 +353,7 @@ class LoadedTorchTask(TaskOperations):
             if self._findings.is_builtin:  # ``engine`` reported "compiled" without running a trial.
                 warnings.warn(f"{self._name} is not compiled on this machine: {reason}", stacklevel=1)
         may_batch = sgd.gpu_slots > 1 if sgd.gpu_slots else self._device == "cpu"
-        if may_batch and sgd.plain and self._findings.needs_eager is None:
+        if may_batch and sgd.plain and sgd.used_threads == 1 and self._findings.needs_eager is None:
             batched = self._fast_engines.get_batched(sgd, sizes)
             if batched is not None:
                 return self._move_engine(batched), reason
@@ -381,6 +381,8 @@ class LoadedTorchTask(TaskOperations):
     def _why_not_compiled(self, sgd: Sgd) -> str | None:
         if sgd.precision == "bfloat16":
             return "the compiler does not support bfloat16"
+        if sgd.used_threads > 1:
+            return "the other engines cannot use train.threads"
         return self._findings.needs_eager or why_not_compilable(sgd)
 
     @property

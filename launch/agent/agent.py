@@ -282,7 +282,8 @@ class HostedJob:
         sockets = self._sockets = self._create_private_folder(Path(tempfile.gettempdir()), "decentral-")
         ipc_address(sockets, TIMEKEEPER)
         # Never pin a single process: containers on one machine cannot see each other's core reservations.
-        reserved = reserve_cores(len(numbers)) if 1 < len(numbers) <= cores else {}
+        has_threads = isinstance(learning, LocalLearning) and learning.training.train.threads > 1
+        reserved = reserve_cores(len(numbers)) if 1 < len(numbers) <= cores and not has_threads else {}
         for reservation in reserved.values():
             self._resources.callback(reservation.close)
         core_of = dict(zip(numbers, reserved, strict=False))

@@ -45,6 +45,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     from decentral.launch.plan.engine_choice import choose_engines, describe_engines, fallback_notes
     from decentral.launch.plan.executor_choice import choose_executor, describe_default_executor
     from decentral.launch.plan.fairness import describe_unequal_jobs
+    from decentral.launch.plan.idle_cores import suggest_threads
     from decentral.launch.plan.memory_plan import (
         describe_gpu_memory,
         describe_memory,
@@ -102,12 +103,14 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         memory_warnings = warn_about_memory(study.jobs, facts, inline=inline)
     else:
         _show_hosts(study, hosts, eligible_hosts, inline=inline)
+    host_cores = [system.count_cores()] if hosts is None else [host.cores for host in hosts.hosts]
     tuning_notes = [] if study.tuning is None else tuned_scenario_notes(study.experiment)
     notes = [
         *map(Note, tuning_notes),
         *collect_notes(study, fallback_notes(engines)),
         *map(Note, target_note(study)),
         *map(Note.warning, describe_unequal_jobs(study.jobs, study.experiment)),
+        *suggest_threads(study.jobs, host_cores, inline=inline),
         *note_unknown_activations(study.jobs),
         *memory_warnings,
     ]

@@ -49,12 +49,14 @@ class Executor:
         nodes_per_core: the number of nodes that keep one core busy. With 0, jobs run one after another.
         is_nonblocking: whether ``start_job`` returns immediately instead of after the job has ended.
         spawns_jobs: whether each job runs in a new interpreter, which shares no memory with the others.
+        counts_threads: whether each job keeps exactly ``train.threads`` cores of this machine busy.
         host_returns: how often a lost host has returned so far. More jobs may fit after each return.
     """
 
     nodes_per_core = 0
     is_nonblocking = True
     spawns_jobs = False
+    counts_threads = False
     host_returns = 0
 
     def __init__(self) -> None:

@@ -53,6 +53,7 @@ class InlineExecutor(Executor):
     """
 
     nodes_per_core = 64
+    counts_threads = True
 
     def __init__(self, *, parallel: bool = False) -> None:
         with gc_disabled():
@@ -68,8 +69,8 @@ class InlineExecutor(Executor):
         self._reads = ReadRecorder()
         self.tasks: dict[str, LoadedTask] = {}
         """The tasks that this process has loaded, by their key."""
-        # Use one thread, as node processes do. More threads would sum in another order and change the
-        # results.
+        # Use one thread, as node processes do, because more threads would sum in another order. Only the
+        # training steps switch to ``train.threads``.
         self._previous_threads = torch.get_num_threads()
         torch.set_num_threads(1)
         self._thread_limit = threadpool_limits(1)

@@ -303,6 +303,9 @@ class TrainSettings(Settings):
         together: maximum number of nodes whose models PyTorch trains together in one batched step, to save
             time. Only small models that are not compiled are batched (docs/explanations/engines.md).
             On a GPU, a lower number needs less memory, and changes the last digits of the results.
+        threads: number of CPU threads for each training step of a PyTorch model. With more than one thread,
+            eager PyTorch runs the step. The last digits of the results depend on this number
+            (docs/guides/running.md).
     """
 
     mode: Literal["sgd", "none"] = "sgd"
@@ -325,6 +328,7 @@ class TrainSettings(Settings):
     precision: Literal["float32", "tf32", "bfloat16"] = "float32"
     compile: bool = True
     together: Annotated[int, Field(ge=1, examples=[16])] | None = None
+    threads: Annotated[int, Field(ge=1, le=1024, examples=[8])] = 1
 
     @field_validator("device", mode="before")
     @classmethod
@@ -390,6 +394,7 @@ class TrainSettings(Settings):
             "clip_norm",
             "drop_last",
             "precision",
+            "threads",
         )
         return Sgd(
             lr=self.lr[0] if isinstance(self.lr, tuple) else self.lr,

@@ -16,6 +16,7 @@ from decentral.launch.experiment import registry
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
 from decentral.network.model import without_repeats
+from decentral.training.task_operations import operations_of
 
 
 class Rule(NamedTuple):
@@ -64,6 +65,10 @@ RULES = (
          lambda job: job.arm.train.optimizer is None and not job.arm.train.momentum),
     Rule("train", "precision", 'TF32 needs a GPU, and train.device is "cpu"',
          lambda job: job.arm.train.precision == "tf32" and job.arm.train.device == "cpu"),
+    Rule("train", "threads", "the job trains on a GPU",
+         lambda job: job.training.needs_gpu),
+    Rule("train", "threads", "the job trains no PyTorch module",
+         lambda job: job.arm.train.threads > 1 and not _trains_torch_module(job)),
     Rule("checkpoint", "auto_every_s", "checkpoint.every or checkpoint.every_s is set",
          lambda job: job.arm.checkpoint.enabled and job.arm.checkpoint.auto_every_s),
     Rule("run", "outage_timeout_s", 'run.on_node_failure is not "restart"',
@@ -96,14 +101,16 @@ def describe_idle_settings(jobs: Sequence[JobSpec]) -> list[str]:
 
 def _judge_settings(job: JobSpec) -> Iterator[tuple[str, Any, str | None]]:
     """Yield each changed key with its value, and with the reason why it has no effect, if there is one."""
-    if job.world.centralized:  # Another note lists what this baseline ignores.
-        return
+    # Another note lists the tables that the centralized baseline ignores.
+    rules = [rule for rule in RULES if rule.table == "train" or not job.world.centralized]
     reasons = {
-        (rule.table, key): rule.reason for rule in RULES if rule.applies(job) for key in rule.keys.split()
+        (rule.table, key): rule.reason for rule in rules if rule.applies(job) for key in rule.keys.split()
     }
-    for table in dict.fromkeys(rule.table for rule in RULES if rule.table != "timeline"):
+    for table in dict.fromkeys(rule.table for rule in rules if rule.table != "timeline"):
         for key, value in _read_changed_keys(job.arm, table).items():
             yield f"{table}.{key}", value, reasons.get((table, key))
+    if job.world.centralized:
+        return
     run = job.arm.run
     for number, period in enumerate(job.arm.timeline):
         is_late = period.from_s >= (run.time_limit_s or inf) and not run.merge_at_end
@@ -119,6 +126,11 @@ def _read_changed_keys(arm: Arm, table: str) -> dict[str, Any]:
         if kind == table:
             settings = registry.validate_settings(kind, component)
     return {} if settings is None else dict(settings.model_dump(exclude_defaults=True))
+
+
+def _trains_torch_module(job: JobSpec) -> bool:
+    """Return whether the job trains a ``torch.nn.Module``. This may load the task's data."""
+    return job.training.may_use_torch and operations_of(job.training.task.load()).is_torch_model
 
 
 def _has_plain_links(job: JobSpec) -> bool:

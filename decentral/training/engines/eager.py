@@ -23,6 +23,7 @@ from decentral.training.losses_and_metrics import Loss
 from decentral.training.optimizers import Optimizer
 from decentral.training.precision import autocast_scope, tf32_scope
 from decentral.training.rng_state import RngScope, derive_seed, step_seed
+from decentral.training.threads import threads_scope
 from decentral.training.user_generators import get_state, reseed, set_state
 
 if TYPE_CHECKING:
@@ -175,6 +176,7 @@ class EagerLearner(EngineLearner):
             model.updating(self._x),
             self._rng_scope,
             tf32_scope(self._sgd.precision, model.device),
+            threads_scope(self._sgd.used_threads),
         ):
             for name, generator in generators.items():
                 set_state(generator, self._generator_states[name])
@@ -220,7 +222,12 @@ class EagerLearner(EngineLearner):
         model = self._model
         model.load(x)
         self._batch_scope.restart(seed)
-        with self._batch_scope, _explain_memory(), tf32_scope(self._sgd.precision, model.device):
+        with (
+            self._batch_scope,
+            _explain_memory(),
+            tf32_scope(self._sgd.precision, model.device),
+            threads_scope(self._sgd.used_threads),
+        ):
             for index, generator in enumerate(model.generators):
                 reseed(generator, Seeds(seed).integer("generator", index))
             [(inputs, targets)] = model.samples.read(self._samples, self._shard[samples], [len(samples)])

@@ -122,7 +122,7 @@ def reproducibly() -> Iterator[None]:
 
 @contextmanager
 def single_threaded() -> Iterator[None]:
-    """Return a context in which torch uses one thread, as it does in a job.
+    """Return a context in which torch uses one thread, as it does in a job by default.
 
     On the small batches of a trial, more threads would mostly spend CPU time waiting for each other.
     """

@@ -81,9 +81,9 @@ class ScriptedRun(Executor):
     def close(self) -> None:
         self.is_closed = True
 
-    def schedule(self, *outcomes: Outcome, max_jobs: int | None = None) -> Outcome:
+    def schedule(self, *outcomes: Outcome, max_jobs: int | None = None, cores: int = 1) -> Outcome:
         self.outcomes = list(outcomes)
-        scheduler = JobScheduler(self.jobs, self.manifest, self, self.display, cores=1, max_jobs=max_jobs)
+        scheduler = JobScheduler(self.jobs, self.manifest, self, self.display, cores, max_jobs=max_jobs)
         return scheduler.run(self.interruption)
 
     def press_ctrl_c(self) -> None:
@@ -107,6 +107,27 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptedRun:
     monkeypatch.setattr(jobs_module, "sync_job", lambda _: None)
     monkeypatch.setattr("os.fsync", lambda _: None)
     return scripted
+
+
+@pytest.mark.parametrize(
+    ("threads", "events"),
+    [
+        ((2, 2, 2), [1, 2, -1, 3, -2, -3]),
+        ((9, 1, 1), [1, -1, 2, 3, -2, -3]),
+        ((1, 3, 4), [1, 2, -1, -2, 3, -3]),
+    ],
+)
+def test_the_threads_of_inline_jobs_share_four_cores(
+    threads: tuple[int, ...], events: list[int], run: ScriptedRun, tmp_path: Path
+) -> None:
+    run.jobs = [
+        make_job(tmp_path / str(seed), seed, train={"threads": count})
+        for seed, count in enumerate(threads, 1)
+    ]
+    run.capacity = 4
+    run.counts_threads = True
+    run.schedule(cores=4)
+    assert run.events == events
 
 
 @pytest.mark.parametrize(

@@ -46,6 +46,10 @@ ROUNDS = STEP + "run.max_rounds = 8\n"
         (STEPS, '0.5 s in "dpsgd local_steps=2" and 0.125 s in "dpsgd local_steps=8"'),
         (ARMS + "train.batch = 8", '0.5 s for 4 samples in "A" and 0.5 s for 8 samples in "B"'),
         (ARMS + "compute.time_per_round = 'measured'", '0.5 s in "A" and its measured time in "B"'),
+        (
+            "compute.time_per_round = 'measured'\n" + ARMS + "train.threads = 2",
+            'measured, and train.threads is 1 in "A" and 2 in "B".',
+        ),
         # Sending 100 values of 32 bits takes 0.032 s. A node has 2 or 3 neighbors, and takes 2 steps.
         (
             "compute.time_per_round = 'match_comm'\n" + ARMS + "topology = 'complete'",
@@ -65,6 +69,11 @@ def test_a_difference_gets_one_warning(tmp_path: Path, text: str, expected: str)
     study = build_study(write_and_load_experiment(tmp_path, EXPERIMENT + text))
     (warning,) = describe_unequal_jobs(study.jobs, study.experiment)
     assert expected in warning
+
+
+def test_threads_are_no_condition_if_compute_times_are_not_measured(tmp_path: Path) -> None:
+    study = build_study(write_and_load_experiment(tmp_path, EXPERIMENT + ARMS + "train.threads = 2"))
+    assert not describe_unequal_jobs(study.jobs, study.experiment)
 
 
 @pytest.mark.parametrize(

@@ -54,3 +54,21 @@ def test_a_note_appears_unless_another_arm_uses_the_key(
 
 def test_a_key_that_matters_at_one_sweep_point_gets_no_note(tmp_path: Path) -> None:
     assert not find_noted_keys(tmp_path, 'compute.slow_factor = 3.0\nsweep."compute.slow_nodes" = [0, 1]')
+
+
+@pytest.mark.parametrize(
+    ("overrides", "reason"),
+    [
+        ([], "the job trains no PyTorch module"),
+        (["algorithm=centralized"], "the job trains no PyTorch module"),
+        (["data=digits", "train.mode=none"], "the job trains no PyTorch module"),
+        (["data=digits", "train.device=cuda"], "the job trains on a GPU"),
+        (["data=digits"], None),
+    ],
+)
+def test_threads_need_a_torch_module_on_a_cpu(
+    overrides: list[str], reason: str | None, tmp_path: Path
+) -> None:
+    study = build_study(write_and_load_experiment(tmp_path, BASE, "train.threads=2", *overrides))
+    notes = [note for note in study_notes(study, {}) if note.startswith("train.threads = 2")]
+    assert [note.partition("because ")[2].partition(";")[0] for note in notes] == ([reason] if reason else [])
