@@ -34,7 +34,8 @@ def estimate_split_overhead(job: JobSpec) -> float:
 
 def count_usable_cores(job: JobSpec) -> int:
     """Return the most cores that the training of ``job`` can use at once."""
-    return 1 if job.world.centralized else job.arm.nodes
+    models = 1 if job.world.centralized else job.arm.nodes
+    return models * job.arm.train.threads
 
 
 def estimate_speed(job: JobSpec, host: Host, cores: int, facts: Mapping[str, Any]) -> float:

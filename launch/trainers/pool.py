@@ -299,6 +299,7 @@ class TrainerPool:
             evaluations=EvaluationCache()
             if learning.torch_model and learning.common.nbytes <= MAX_COMPARED_BYTES
             else None,
+            threads=training.train.threads if learning.torch_model else 1,
         )
         loaded = JobLoaded(
             learning.measured_ns(), host_fingerprint, job_devices, setup=learning.describe_setup(job_devices)
