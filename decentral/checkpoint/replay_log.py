@@ -156,6 +156,10 @@ class ReplayLog:
             self._objects[name].restore(state)
         return self._rounds_finished
 
+    def needs_state(self, *, is_long: bool) -> bool:
+        """Return whether ``start_round`` would save the node's state now."""
+        return not self.is_automatic or self._is_requested or is_long
+
     def start_round(self, *, is_long: bool = False) -> None:
         """Save the node's state at the start of a round, and clear the record of the previous round.
 
@@ -169,7 +173,7 @@ class ReplayLog:
             RunFailed: The node communicated before its first round. Or the node was resumed, and ended its
                 round before it had repeated everything that the checkpoint recorded.
         """
-        is_needed = not self.is_automatic or self._is_requested or is_long
+        is_needed = self.needs_state(is_long=is_long)
         if not is_needed and not self._is_recording:
             return
         if self._state is None and any(isinstance(sent, AdvanceRequest) for sent in self._sent):

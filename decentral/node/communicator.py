@@ -352,11 +352,13 @@ class Communicator(Stateful):
             delivered the payload.
         interrupted: Whether the last ``wait`` ended early because the node stopped waiting for a failed peer.
             The caller should then wait again for the remaining peers.
+        flush_log: Runs the node's postponed evaluations (see ``NodeLog``). The communicator calls it after it
+            has announced that the node computes or waits.
     """
 
     SAVED_AS: ClassVar[Mapping[str, str]] = {"_pending_answers": "_owed"}
     NOT_SAVED: ClassVar[str] = (
-        "_node _client _eager _pushes_at_once _limit_ns payload_bytes _server _tentative"
+        "_node _client _eager _pushes_at_once _limit_ns payload_bytes flush_log _server _tentative"
     )
 
     target_reached_ns: int | None = None
@@ -378,6 +380,7 @@ class Communicator(Stateful):
         self.losses = FailedPeers()
         self.missed = 0
         self.interrupted = False
+        self.flush_log: Callable[[], None] = lambda: None
         self._node = node
         self._client = client
         self._eager = self._pushes_at_once = eager
@@ -494,7 +497,11 @@ class Communicator(Stateful):
             self._request_advance(wake_ns=end_ns, tag=COMPUTING)
         elif self._tentative:
             self._client.request_advance(AdvanceRequest(self._node, self._now_ns, [], BUSY, 0, end_ns, 0))
+        # An evaluation does not poll. If other nodes may still need payloads, it therefore follows the work.
+        if self._eager:
+            self.flush_log()
         result = work(None if self._eager and self._server is None else self._poll)
+        self.flush_log()
         self._now_ns = end_ns
         if exceeds_bound or self._server is not None:
             if not exceeds_bound:
@@ -606,6 +613,8 @@ class Communicator(Stateful):
         """
         until_ns = max(until_ns, self.now_ns())
         self._request_advance(wake_ns=until_ns, tag=tag, count=count, lookahead_ns=lookahead_ns)
+        if count:  # Otherwise no time passes, and other nodes still wait for this node's next action.
+            self.flush_log()
         return self._wait_for_grant(describe, patient=patient)
 
     def observe(self, message: Message) -> None:
@@ -621,6 +630,7 @@ class Communicator(Stateful):
         self._announce_enqueued()
         self._client.leave(self._node, self.now_ns(), drop)
         self._receive_buffer.close()
+        self.flush_log()
         if evaluate is not None:
             evaluate()
 

@@ -110,6 +110,8 @@ class Evaluator:
         guarantees that the node does not average again before ``before_ns``. All evaluations until then would
         therefore see the same model, so only the first takes place. That one is skipped too if the node has
         not averaged since the previous scheduled evaluation, unless the node has never averaged.
+
+        This call only fixes the model. ``NodeLog`` computes the metrics once other nodes can advance.
         """
         if self.next_point_ns < before_ns:
             self._evaluate_version(*self._get_version(), before_ns)
@@ -147,7 +149,13 @@ class Evaluator:
         if averagings != self.evaluated_averagings or not averagings:
             self.evaluated_averagings = averagings
             self._node_log.evaluate(
-                self._node.finished, x, None, final=False, at_ns=at_ns, is_constant=x is not self._model.whole
+                self._node.finished,
+                x,
+                None,
+                final=False,
+                at_ns=at_ns,
+                is_constant=x is not self._model.whole,
+                postpone=True,
             )
 
     def evaluate_next_point(self) -> None:

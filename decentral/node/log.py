@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Protocol
 
 import numpy as np
 
 from decentral import INFINITE_NS, NS_PER_S, FloatArray
-from decentral.files.event_log import Recorder, Value, refusal_fields
+from decentral.files.event_log import EventName, Recorder, Value, refusal_fields
 from decentral.messages import MAP_HASH_BYTES, Kind, Message
 from decentral.node.communicator import Communicator
 from decentral.node.queues import Counters
@@ -46,6 +48,11 @@ class NodeLog:
 
     Logging takes no emulated time, and the node's clock is paused during evaluations.
 
+    No node can advance past a node that has not announced its next action to the timekeeper. A scheduled
+    evaluation is therefore *postponed* until that announcement, so that nodes evaluate in parallel. Its
+    model, time and traffic counters are recorded at once, and later lines wait for it. Postponing thus
+    changes neither the content nor the order of the log.
+
     Args:
         node: The ID of the node.
         communicator: Provides the node's clock and traffic totals. It also sends each evaluated model to the
@@ -76,13 +83,23 @@ class NodeLog:
         self._origin_ns = time.perf_counter_ns()
         self._evaluation_ns = 0
         self._logged_lost_peers: set[int] = set()
+        self._postponed: deque[Callable[[], None]] = deque()  # Each function writes one line.
+        communicator.flush_log = self.flush
+
+    def flush(self) -> None:
+        """Run the postponed evaluations, and write the lines that have waited for them."""
+        while self._postponed:
+            self._postponed.popleft()()
 
     def start(self) -> None:
         """Start measuring the wall-clock time that the log reports as ``wall_s``."""
         self._origin_ns = time.perf_counter_ns()
 
     def state(self) -> dict[str, Any]:
-        """Return the elapsed wall-clock time and the size of the log, for a checkpoint."""
+        """Return the elapsed wall-clock time and the size of the log, for a checkpoint.
+
+        Call ``flush`` first, because a checkpoint does not store postponed evaluations.
+        """
         elapsed_ns = time.perf_counter_ns() - self._origin_ns - self._evaluation_ns
         return {"elapsed_ns": elapsed_ns, "log_bytes": self._recorder.nbytes}
 
@@ -105,7 +122,7 @@ class NodeLog:
     ) -> None:
         """Log a finished local round, and report it to the listener."""
         self._log_lost_peers(finished)
-        self._recorder.write(
+        self._write(
             "round",
             **self._common_fields(finished, time.perf_counter_ns()),
             train_s=train_ns / NS_PER_S,
@@ -126,6 +143,7 @@ class NodeLog:
         final: bool,
         at_ns: int | None = None,
         is_constant: bool = False,
+        postpone: bool = False,
     ) -> None:
         """Evaluate the node's model and log its metrics, while the node's clock is paused.
 
@@ -138,41 +156,67 @@ class NodeLog:
                 metrics are logged as ``trained_...``, for comparison.
             final: Whether this is the final evaluation, which uses all test samples.
             at_ns: The scheduled evaluation time under which to log the result. None logs the current time.
-            is_constant: Whether ``x`` will never change, so that the observer needs no copy.
+            is_constant: Whether ``x`` will never change, so that it needs no copy.
+            postpone: Whether to compute the metrics in the next call of ``flush``. The observer still gets
+                the model at once, because a resumed node must send everything in the recorded order.
         """
         if self._evaluation is None:
             return
         with self._communicator.paused():
             start_ns = time.perf_counter_ns()
-            metrics, extra_fields = self._evaluation.evaluate(x, final=final)
-            metric_fields = {f"test_{name}": value for name, value in metrics.items()}
-            if trained_model is not None:
-                trained_metrics, _ = self._evaluation.evaluate(trained_model, final=final)
-                metric_fields |= {f"trained_{name}": value for name, value in trained_metrics.items()}
             now_ns = self._communicator.now_ns() if at_ns is None else at_ns
-            totals = self._communicator.totals
-            self._recorder.write(
-                "evaluation",
-                **self._common_fields(finished, start_ns) | {"time_s": now_ns / NS_PER_S},
-                **extra_fields,
-                final=final,
-                instant=at_ns is not None,
-                total_bytes=totals.sent_bytes,
-                made_bytes=self._traffic.made_bytes,
-                **metric_fields,
-            )
-            occasion = "final" if final else "round" if at_ns is None else "instant"
-            self._listener.evaluated(self._node, finished, metrics, now_ns / NS_PER_S, occasion)
-            self._communicator.note_evaluation(now_ns, metrics, final=final)
             kind = Kind.FINAL if final else Kind.SNAPSHOT
             values = x if is_constant else x.copy()
-            self._communicator.observe(
-                Message(self._node, finished, 0, values, bytes(MAP_HASH_BYTES), now_ns, kind)
-            )
+            snapshot = Message(self._node, finished, 0, values, bytes(MAP_HASH_BYTES), now_ns, kind)
+            position = self._common_fields(finished, start_ns) | {"time_s": now_ns / NS_PER_S}
+            fields: dict[str, Value] = {
+                "final": final,
+                "instant": at_ns is not None,
+                "total_bytes": self._communicator.totals.sent_bytes,
+                "made_bytes": self._traffic.made_bytes,
+            }
+            self._postponed.append(partial(self._log_evaluation, snapshot, trained_model, position, fields))
+            if not postpone:
+                self.flush()
+            start_ns = time.perf_counter_ns()
+            self._communicator.observe(snapshot)
             self._evaluation_ns += time.perf_counter_ns() - start_ns
+
+    def _log_evaluation(
+        self,
+        snapshot: Message,
+        trained_model: FloatArray | None,
+        position: Mapping[str, Value],
+        fields: Mapping[str, Value],
+    ) -> None:
+        """Compute the metrics of ``snapshot``, and log them after the ``position`` and the ``fields``."""
+        if self._evaluation is None:
+            return
+        start_ns = time.perf_counter_ns()
+        final = snapshot.kind is Kind.FINAL
+        metrics, extra_fields = self._evaluation.evaluate(snapshot.values, final=final)
+        metric_fields = {f"test_{name}": value for name, value in metrics.items()}
+        if trained_model is not None:
+            trained_metrics, _ = self._evaluation.evaluate(trained_model, final=final)
+            metric_fields |= {f"trained_{name}": value for name, value in trained_metrics.items()}
+        self._recorder.write("evaluation", **position, **extra_fields, **fields, **metric_fields)
+        occasion = "instant" if fields["instant"] else "round"
+        time_s = snapshot.time_ns / NS_PER_S
+        self._listener.evaluated(self._node, snapshot.round, metrics, time_s, "final" if final else occasion)
+        self._communicator.note_evaluation(snapshot.time_ns, metrics, final=final)
+        self._evaluation_ns += time.perf_counter_ns() - start_ns
+
+    def _write(self, event: EventName, /, **fields: Value) -> None:
+        """Write a line now, or after the postponed evaluations if there are any."""
+        if self._postponed:
+            self._postponed.append(partial(self._recorder.write, event, **fields))
+        else:
+            self._recorder.write(event, **fields)
 
     def finish(self, finished: int, x: FloatArray, reason: str, extra: Mapping[str, Value]) -> None:
         """Write the last line of the log, with the reason ``done``, ``failed`` or ``interrupted``."""
+        self._evaluation = None  # A node that has failed or was interrupted skips its postponed evaluations.
+        self.flush()
         self._log_lost_peers(finished)
         digest = hashlib.sha256(np.ascontiguousarray(x).data).hexdigest()
         fields = refusal_fields(self._communicator.refused) | self._communicator.timing_report()
@@ -196,9 +240,7 @@ class NodeLog:
         for peer, at_ns in self._communicator.losses.items():
             if peer not in self._logged_lost_peers:
                 self._logged_lost_peers.add(peer)
-                self._recorder.write(
-                    "lost", node=self._node, peer=peer, time_s=at_ns / NS_PER_S, round=finished
-                )
+                self._write("lost", node=self._node, peer=peer, time_s=at_ns / NS_PER_S, round=finished)
 
     def _common_fields(self, finished: int, wall_now_ns: int) -> dict[str, Value]:
         """Return the log fields that identify the node, the round and the time."""

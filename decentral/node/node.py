@@ -377,8 +377,7 @@ class Node:
         else:
             self._node_log.start()
             self._evaluator.evaluate(at_ns=None if self._schedule.test_every_ns is None else 0)
-            if self._replay_log is not None:
-                self._replay_log.start_round(is_long=self._may_wait_long())
+            self._record_round_start()
         while self._round != self._schedule.max_rounds and self._now() < self._schedule.limit_ns:
             if self._communicator.stopped:
                 break
@@ -408,9 +407,17 @@ class Node:
             )
             if self._schedule.is_evaluation_due(self._round):
                 self._evaluator.evaluate()
-            if self._replay_log is not None:
-                self._replay_log.start_round(is_long=self._may_wait_long())
+            self._record_round_start()
         self._rounds_finished = True
+
+    def _record_round_start(self) -> None:
+        """Let the replay log save the node's state between two rounds, if a checkpoint may need it."""
+        if self._replay_log is None:
+            return
+        is_long = self._may_wait_long()
+        if self._replay_log.needs_state(is_long=is_long):
+            self._node_log.flush()
+        self._replay_log.start_round(is_long=is_long)
 
     def _may_wait_long(self) -> bool:
         """Return whether the node will soon go offline, or wait for its server or for the final merge."""

@@ -17,7 +17,8 @@ class StoppableCommunicator(Communicator):
     """A communicator that reports its node's metric to the timekeeper, and learns when the job must stop.
 
     The reports add no waits and no grants. Until the job stops, the node therefore behaves exactly as it does
-    with a plain ``Communicator``.
+    with a plain ``Communicator``. A report must precede the node's next request, because its metrics decide
+    what that request's grant says. Evaluations are therefore postponed only until that request.
 
     Args:
         metric: The name of the primary metric.
@@ -56,6 +57,7 @@ class StoppableCommunicator(Communicator):
         The learning curve continues with the node's final evaluation, unless a scheduled evaluation covers
         the node's last model. Only in that first case do the other nodes have to wait for ``evaluate``.
         """
+        self.flush_log()
         self._reported_before_ns = INFINITE_NS  # No other report must precede the final evaluation.
         self._announce_enqueued()
         if not self.stopped and self._now_ns < self._limit_ns:  # Otherwise the job is ending anyway.
@@ -69,6 +71,7 @@ class StoppableCommunicator(Communicator):
         self, *, wake_ns: int, tag: int = ANY_TAG, count: int = 0, lookahead_ns: int = 0
     ) -> None:
         if not self.stopped and (next_point_ns := self._get_next_point_ns()) > self._reported_before_ns:
+            self.flush_log()
             self._reported_before_ns = next_point_ns
             self._report()
         super()._request_advance(wake_ns=wake_ns, tag=tag, count=count, lookahead_ns=lookahead_ns)

@@ -115,3 +115,14 @@ def test_end_of_an_asynchronous_server_is_not_logged_as_reaching_the_target(node
     node.communicator.target_reached_ns = reached_ns
     node.log.finish(5, MODEL, "done", {})
     assert node.events[0].get("target_reached_s") == logged
+
+
+@pytest.mark.parametrize(("is_flushed", "expected"), [(True, ["evaluation", "round"]), (False, ["round"])])
+def test_interrupted_node_skips_postponed_evaluations_but_logs_its_rounds(node, is_flushed, expected):
+    node.log.evaluate(3, MODEL, None, final=False, at_ns=NS_PER_S, postpone=True)
+    node.log_round(4)
+    assert node.events == []
+    if is_flushed:
+        node.log.flush()
+    node.log.finish(4, MODEL, "interrupted", {})
+    assert [line["event"] for line in node.events] == [*expected, "end"]

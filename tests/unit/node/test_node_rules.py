@@ -53,7 +53,7 @@ class RecordingLog:
     def log_round(self, finished, **fields):
         self.rounds.append(fields)
 
-    def evaluate(self, finished, x, trained, *, final, at_ns=None, is_constant=False):
+    def evaluate(self, finished, x, trained, *, final, at_ns=None, **options):
         if final:
             self.final = x.item()
         else:
