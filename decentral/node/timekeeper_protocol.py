@@ -251,6 +251,22 @@ class DeadlockNotice(NamedTuple):
     senders: Sequence[int]
 
 
+class BacklogChange(NamedTuple):
+    """A report to the timekeeper that one more or one less model waits for the observer.
+
+    Attributes:
+        worker: The number of the reporting worker, which is a node or the observer.
+        sender: The node that has sent the model.
+        kind: The ``Kind`` of the model's message.
+        change: 1 if the model has started to wait, and -1 if the observer has read it.
+    """
+
+    worker: int
+    sender: int
+    kind: int
+    change: int
+
+
 # Messages for checkpoints, which ``decentral.launch.worker.timekeeper_server`` coordinates:
 #
 # 0. For an automatic checkpoint, ``Record`` comes first. Each node replies with ``Recording`` once it has
@@ -346,7 +362,9 @@ CheckpointCommand: TypeAlias = Record | Pause | Save | Resume
 WorkerReport: TypeAlias = WorkerReady | Recording | Paused | Saved | NotSaved
 
 
-FromNode: TypeAlias = AdvanceRequest | Leave | ScoreReport | WorkerReport | ClockRequest | TrafficReport
+FromNode: TypeAlias = (
+    AdvanceRequest | Leave | ScoreReport | WorkerReport | ClockRequest | TrafficReport | BacklogChange
+)
 FromTimekeeper: TypeAlias = TimekeeperMessage | DeadlockNotice | CheckpointCommand | ClockReply | JobStart
 
 

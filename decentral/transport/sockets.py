@@ -5,7 +5,7 @@ PULL socket for receiving, and opens one PUSH socket per destination on first us
 
 Sending never blocks, because the send queues are unlimited. With limited queues, nodes that all send at the
 same time could deadlock. The queues stay small in practice, because a node cannot run far ahead of the
-others.
+others, and because emulated time pauses while the observer is behind.
 
 ZeroMQ's own thread moves the bytes, so no Python thread is needed. Each payload is copied into ZeroMQ's
 memory once, and all its destinations share that copy. (Avoiding the copy would make pyzmq start a Python
@@ -58,6 +58,7 @@ from decentral.messages import (
 from decentral.node.communicator import Incoming, Outgoing
 from decentral.node.timekeeper_protocol import (
     AdvanceRequest,
+    BacklogChange,
     ClockReply,
     DeadlockNotice,
     FromNode,
@@ -562,11 +563,13 @@ class ZmqClient(Stateful):
         timeout_s: how long to wait for input before raising ``StalledError``.
         idle_s: a function that returns the seconds since another worker was last computing. It considers only
             workers that this one may be waiting for. A wait does not time out while they are still computing.
+        reports_backlog: whether to tell the timekeeper about each model that this worker sends to the
+            observer, or reads as the observer. The timekeeper limits the number of unread models.
     """
 
     NOT_SAVED: ClassVar[str] = (
         "_node _observer _transport _batch_bytes _timeout_s _idle_s _save _control _control_ms _timekeeper "
-        "_address _poller _control_poller _replay_log"
+        "_address _poller _control_poller _replay_log _reports_backlog"
     )
 
     def __init__(
@@ -579,12 +582,14 @@ class ZmqClient(Stateful):
         batch_bytes: int,
         timeout_s: float,
         idle_s: Callable[[], float] = lambda: inf,
+        reports_backlog: bool = False,
     ) -> None:
         self._node = node
         self._observer = observer
         self._transport = transport
         self._batch_bytes = batch_bytes
         self._timeout_s, self._idle_s = timeout_s, idle_s
+        self._reports_backlog = reports_backlog
         self.meta_bytes = 0
         self._save: Callable[[int], Saved | NotSaved] | None = None
         self._replay_log: ReplayLog | None = None
@@ -650,6 +655,9 @@ class ZmqClient(Stateful):
         """
         self._save = save
         self._replay_log = replay_log
+        if self._node == self._observer:
+            for batch in self._pending:  # The checkpoint of a resumed job may hold unread models.
+                self.report_backlog(batch, 1)
         self._send_control(WorkerReady(self._node))
 
     def request_advance(self, advance_request: AdvanceRequest) -> None:
@@ -689,6 +697,13 @@ class ZmqClient(Stateful):
     def observe(self, message: Message) -> None:
         """Send a model snapshot to the observer, the process that evaluates the models."""
         self._transport.send([(self._observer, [message])])
+        self.report_backlog([message], 1)
+
+    def report_backlog(self, models: Iterable[Message], change: int) -> None:
+        """Tell the timekeeper that ``models`` wait for the observer (``change`` is 1) or were read (-1)."""
+        if self._reports_backlog:
+            for model in models:
+                self._send_control(BacklogChange(self._node, model.sender, model.kind, change))
 
     def disconnect(self, peer: int) -> float:
         """Disconnect from the failed node ``peer``.

@@ -24,6 +24,7 @@ from decentral.errors import Deadlock, PreflightError, RunFailed, WireError
 from decentral.launch.protocol import CheckpointMessage, CheckpointSkipped, NodeLostAt, NodesLost, ToWorker
 from decentral.launch.worker.agent_channel import AgentChannel
 from decentral.launch.worker.checkpointing import CheckpointCommitter
+from decentral.launch.worker.observer_backlog import ObserverBacklog
 from decentral.node import timekeeper_protocol
 from decentral.node.timekeeper_protocol import AdvanceRequest, FromNode, NodeFailed
 from decentral.transport.encryption import (
@@ -78,6 +79,7 @@ class TimekeeperServer:
         """
         self._unrecorded: set[int] | None = None
         """The nodes that are not ready for the pending checkpoint, or None if they have not been asked."""
+        self._backlog = ObserverBacklog()
         self._tcp: TcpListener | None = None
         self._context = zmq.Context(io_threads=1)
         self._socket = self._context.socket(zmq.ROUTER)
@@ -169,6 +171,8 @@ class TimekeeperServer:
                     if not timekeeper.all_requested:
                         continue  # time is paused until all nodes have reported their next action
                     self._save_all(checkpoints, poller, agent)
+            if self._backlog.is_full(timekeeper):
+                continue  # time is paused until the observer has caught up
             try:
                 timekeeper_messages = timekeeper.advance()
             except Deadlock as deadlock:
@@ -197,6 +201,8 @@ class TimekeeperServer:
             timekeeper.leave(message.node, message.at_ns, drop=message.drop)
         elif isinstance(message, timekeeper_protocol.ScoreReport):
             timekeeper.report_scores(message)
+        elif isinstance(message, timekeeper_protocol.BacklogChange):
+            self._backlog.add(message)
         elif isinstance(message, timekeeper_protocol.WorkerReady):
             self._present.add(message.worker)
             if isinstance(timekeeper, RealNetworkTimekeeper):
@@ -279,6 +285,8 @@ class TimekeeperServer:
             message = self._receive()
             if isinstance(message, reply_type):
                 replies.append(message)
+            elif isinstance(message, timekeeper_protocol.BacklogChange):
+                self._backlog.add(message)
         return replies
 
     def handle_command(self, command: ToWorker | None, timekeeper: Timekeeper, agent: AgentChannel) -> None:

@@ -341,6 +341,9 @@ class WorkerProcess:
             client_class = partial(
                 RealNetworkClient, network=network, host=self.host, traced_ns=traced_ns, limits=limits
             )
+        is_emulated = self.workload.run.clock == "virtual"
+        # The observer ends with the evaluated nodes, so time must never pause for the models of other nodes.
+        reports_backlog = is_emulated and (self.number == n or self.number in self.workload.world.evaluated)
         client = client_class(
             node=self.number,
             observer=n,
@@ -348,7 +351,8 @@ class WorkerProcess:
             folder=self.sockets,
             batch_bytes=batch_bytes,
             timeout_s=self.workload.run.liveness_timeout_s,
-            **({"idle_s": self.progress_table.idle_s} if self.workload.run.clock == "virtual" else {}),
+            reports_backlog=reports_backlog,
+            **({"idle_s": self.progress_table.idle_s} if is_emulated else {}),
         )
         return transport, client
 
@@ -398,6 +402,7 @@ def _receive_snapshots(observer: Observer, client: ZmqClient) -> None:
             lost.append(received)
         else:
             assert isinstance(received, list), "the observer receives no time grants"
+            client.report_backlog(received, -1)
             for snapshot in received:
                 observer.add(snapshot)
         received = client.receive(False, lambda: waiting_for) if lost else None

@@ -10,7 +10,9 @@ from decentral import NS_PER_S
 from decentral.clock.real_network_links import RealNetworkTimekeeper
 from decentral.launch.protocol import CheckpointMessage, CheckpointSkipped, NodeLostAt, NodesLost
 from decentral.launch.worker.timekeeper_server import TimekeeperServer
+from decentral.messages import Kind
 from decentral.node.timekeeper_protocol import (
+    BacklogChange,
     JobStart,
     Leave,
     NodeFailed,
@@ -69,6 +71,14 @@ def test_nodes_learn_of_a_loss_even_after_the_end(server):
     timekeeper = Mock(over=True, lose=lambda node: 0, advance=lambda: [NodeFailed(0, 1, 0)])
     server.handle_command(NodesLost([1]), timekeeper, Mock())
     assert list_sent(server) == [(OBSERVER, "NodeFailed"), (0, "NodeFailed")]
+
+
+def test_reports_on_the_observers_backlog_count_during_a_checkpoint(server):
+    report = BacklogChange(OBSERVER, 0, Kind.SNAPSHOT, -1)
+    server._backlog = Mock()
+    server._receive = Mock(side_effect=[report, Paused(OBSERVER, [])])
+    server._collect_replies({OBSERVER: Mock()}, Paused, Mock(poll=lambda: [(server._socket, 1)]))
+    server._backlog.add.assert_called_once_with(report)
 
 
 @pytest.mark.parametrize("reason", [None, "a node cannot be saved"])
