@@ -43,7 +43,6 @@ from decentral.launch.experiment.sweep import tuned_scenario_notes
 from decentral.launch.hosts.balance import get_start_order
 from decentral.launch.hosts.hosts import Hosts
 from decentral.launch.hosts.limits import MEMORY_FORMAT, limit_facts, parse_memory
-from decentral.launch.hosts.placement import usable_cores
 from decentral.launch.hosts.remote import ENVIRONMENT, spawn
 from decentral.launch.hosts.requirements import (
     check_facts,
@@ -594,11 +593,8 @@ def _open_session(
 
 def _note_idle_cores(specs: Sequence[JobSpec], session: Session) -> None:
     """Point to ``train.threads`` if a long job would leave most cores of the connected hosts idle."""
-    options = session.options
-    detected = {name: facts["cores"] for name, facts in session.hosts.items()}
-    cores = detected if options.hosts is None else usable_cores(options.hosts.hosts, detected)
-    inline = options.executor == "inline"
-    for note in suggest_threads(specs, [cores[name] for name in detected], inline=inline):
+    cores = [facts["cores"] for facts in session.hosts.values()]
+    for note in suggest_threads(specs, cores, inline=session.options.executor == "inline"):
         session.display.show(note)
 
 
