@@ -265,9 +265,9 @@ class RemoveJob(NamedTuple):
 
 
 class CountGpus(NamedTuple):
-    """Asks the trainer pool how many GPUs it can use. The reply is the same message with the ``count``."""
+    """Asks the trainer pool how many GPUs it can use. The reply is the same message with their number."""
 
-    count: int = 0
+    gpus: int = 0
 
 
 ToPool: TypeAlias = InitHost | CountGpus | LoadData | ExportLearners | ServeJob | RemoveJob

@@ -146,7 +146,7 @@ class TrainerPoolHandle:
         """Return the number of GPUs that the trainers can use."""
         reply = self.request(protocol.CountGpus())
         assert isinstance(reply, protocol.CountGpus)
-        return reply.count
+        return reply.gpus
 
     def remove_job(self, job: int) -> None:
         """Tell the pool of training processes to release everything that belongs to ``job``."""
