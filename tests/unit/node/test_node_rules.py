@@ -50,6 +50,9 @@ class RecordingLog:
     def start(self):
         pass
 
+    def flush(self):
+        pass
+
     def log_round(self, finished, **fields):
         self.rounds.append(fields)
 

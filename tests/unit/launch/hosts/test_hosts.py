@@ -30,6 +30,7 @@ bind = "10.0.0.1"
 port = 2222
 python = "/opt/my python/bin/python3"
 cores = 8
+memory = "64GB"
 share = 2
 data = "-data"
 ports = "20000-20999"
@@ -75,7 +76,7 @@ class TestToml:
             **{"python": "/opt/my python/bin/python3", "cores": 8, "share": 2.0, "data": "-data"},
             **{"folder": "/scratch/$(whoami); 'x' \"y\"", "ports": "20000-20999"},
             "ssh_options": ("-o", "ProxyCommand=nc -X 5 %h %p; echo '$( )'"),
-            **{"nodes": (3, 0), "regions": None, "gpus": (2, 3), "local": False},
+            **{"nodes": (3, 0), "regions": None, "gpus": (2, 3), "local": False, "memory": "64GB"},
         }
         assert (gpu1.target, gpu1.port_range) == ("2001:db8::1", (20000, 20999))
         assert (gpu2.target, gpu2.user, gpu2.ssh_options, gpu2.regions) == ("gpu2", "bob", (), ("Tokyo",))
