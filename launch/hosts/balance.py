@@ -16,6 +16,10 @@ CORES_PER_GPU = 32
 """The number of cores that a GPU counts as. It matters only if some hosts of a GPU run have no GPU."""
 SAMPLES_PER_SENT_MODEL = 3
 """Sending a model to another host takes as long as training on this many samples (GN-LeNet at 1 Gbit/s)."""
+_SAMPLES_PER_ROUND = 10
+"""Waiting for a timekeeper on another host costs this many samples per round. Each message costs one more."""
+_WORK_ERROR = 0.15
+"""The fraction by which one job typically takes longer than estimated. A whole job then delays its host."""
 
 
 def estimate_work(job: JobSpec) -> float:
@@ -28,8 +32,8 @@ def estimate_work(job: JobSpec) -> float:
 def estimate_split_overhead(job: JobSpec) -> float:
     """Return the time that ``job`` loses by sending its models between hosts, relative to its training."""
     footprint = job.footprint
-    sent_models = max(1.0, footprint.received_models)
-    return SAMPLES_PER_SENT_MODEL * sent_models / max(1.0, footprint.samples_per_round)
+    samples = SAMPLES_PER_SENT_MODEL * footprint.received_models + footprint.messages + _SAMPLES_PER_ROUND
+    return samples / max(1.0, footprint.samples_per_round)
 
 
 def count_usable_cores(job: JobSpec) -> int:
@@ -66,13 +70,14 @@ def _choose_by_load(work: float, speeds: Mapping[str, float], loads: Mapping[str
 def estimate_whole_time(jobs: Sequence[JobSpec], speeds: Mapping[str, float]) -> float:
     """Estimate how long ``jobs`` take if each runs entirely on one of the hosts with these ``speeds``."""
     loads = dict.fromkeys(speeds, 0.0)
-    longest = 0.0
+    errors = dict.fromkeys(speeds, 0.0)
     for job in sorted(jobs, key=get_start_order):
         work = estimate_work(job)
         name = _choose_by_load(work, speeds, loads)
         loads[name] += work
-        longest = max(longest, loads[name] / speeds[name], work / count_usable_cores(job))
-    return longest
+        errors[name] = max(errors[name], _WORK_ERROR * work)
+    longest_job = max(estimate_work(job) / count_usable_cores(job) for job in jobs)
+    return max(longest_job, *((loads[name] + errors[name]) / speed for name, speed in speeds.items()))
 
 
 def estimate_split_time(jobs: Sequence[JobSpec], speeds: Mapping[str, float]) -> float:

@@ -37,13 +37,14 @@ def make_hosts(cores):
 @pytest.mark.parametrize(
     ("cores", "rounds", "samples", "is_split"),
     [
-        pytest.param([16] * 3, [10] * 6, LONG_ROUNDS, False, id="equal loads"),
+        pytest.param([16] * 3, [10] * 9, LONG_ROUNDS, False, id="equal loads"),
         pytest.param([16] * 3, [10] * 4, LONG_ROUNDS, True, id="one host would end alone"),
         pytest.param([16] * 3, [10] * 4, SHORT_ROUNDS, False, id="messages cost more than waiting"),
+        pytest.param([16] * 3, [12, 12, 12, 2, 2], LONG_ROUNDS, True, id="five algorithms"),
         pytest.param([16] * 3, [30, 1, 1], LONG_ROUNDS, True, id="one long job"),
         pytest.param([64] * 3, [30, 1, 1], LONG_ROUNDS, False, id="a core per node"),
         pytest.param([16, 8, 8], [10] * 3, LONG_ROUNDS, True, id="unequal hosts"),
-        pytest.param([16, 8, 8], [10] * 4, LONG_ROUNDS, False, id="jobs in proportion to the cores"),
+        pytest.param([16, 8, 8], [10] * 12, LONG_ROUNDS, False, id="jobs in proportion to the cores"),
         pytest.param([16] * 10, [10] * 5, LONG_ROUNDS, True, id="few jobs"),
         pytest.param([32] * 10, [10] * 5, SHORT_ROUNDS, False, id="few jobs with a core per node"),
     ],
