@@ -50,9 +50,9 @@ class MemoryEstimate:
         shared: what simultaneous jobs need only once, by purpose.
         automatic_checkpoint: what the job adds for an automatic checkpoint. Short jobs save none, and a job
             skips them if the memory is short.
-        trainer: what each trainer needs, by purpose. Simultaneous jobs share the trainers.
+        trainer: what each CPU trainer needs, by purpose. Simultaneous jobs share the trainers.
         workers: the number of the job's workers on the host. Each of them can keep one trainer busy.
-        max_trainers: the most trainers that the host starts, for all its jobs together.
+        max_trainers: the most CPU trainers that the host starts, for all its jobs together.
     """
 
     own: Mapping[str, int]
@@ -144,15 +144,16 @@ def estimate_memory(
         trainer += task + Counter(interpreters=TORCH_BYTES)
     if inline:
         own += trainer
-    if inline or not footprint.uses_torch:
+    elif on_gpu:
+        shared += trainer
+    if inline or on_gpu or not footprint.uses_torch:
         trainer.clear()
-    max_trainers = 1 if on_gpu else _count_max_trainers(job, cores)
 
     recorded = nodes * (model + state) if job.world.has_checkpoints else 0
     if job.arm.checkpoint.enabled:
         own["checkpoints"] = recorded
         recorded = 0
-    return MemoryEstimate(own, shared, recorded, trainer, nodes + 2, max_trainers)
+    return MemoryEstimate(own, shared, recorded, trainer, nodes + 2, _count_max_trainers(job, cores))
 
 
 def _count_max_trainers(job: JobSpec, cores: int) -> int:

@@ -15,7 +15,7 @@ from decentral.launch.experiment.document import built_in_experiments, parse_con
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import PRIVACY_MEASURES, Arm, Kind
 from decentral.launch.hosts.hosts import Host, Hosts
-from decentral.launch.hosts.placement import Placement, place_job
+from decentral.launch.hosts.placement import Placement, place_by_facts
 from decentral.launch.hosts.requirements import (
     check_facts,
     estimate_disk_bytes,
@@ -278,8 +278,9 @@ def host_tables(
     host_groups = [hosts.only(name) for name in whole_job_hosts] or [hosts]
     arms_by_placement: dict[Rows, list[str]] = {}
     arms_by_load: dict[Rows, list[str]] = {}
+    facts = {name: {"cores": count} for name, count in (cores or {}).items()}
     for job in jobs:
-        placements = [(group, place_job(job, group, cores)) for group in host_groups]
+        placements = [(group, place_by_facts(job, group, facts)) for group in host_groups]
         rows = tuple(
             _placement_row(host, placement) for group, placement in placements for host in group.hosts
         )

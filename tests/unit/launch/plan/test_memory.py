@@ -6,6 +6,7 @@ import gc
 import re
 import tracemalloc
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from typer.testing import CliRunner
 
 from decentral.launch.cli import app
 from decentral.launch.executors.inline import InlineExecutor
-from decentral.launch.experiment.run import JobSpec
+from decentral.launch.experiment.run import Footprint, JobSpec
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.memory import MemoryEstimate, count_fitting_jobs, estimate_memory
 from decentral.launch.hosts.requirements import check_facts, count_split_jobs
@@ -111,6 +112,12 @@ def test_a_host_starts_only_the_trainers_that_fit_into_its_memory() -> None:
 def test_asynchronous_jobs_may_have_spare_trainers(algorithm: str, trainers: int) -> None:
     job = compose_job(make_algorithm_arm(algorithm), 1)
     assert estimate_memory(job, job.arm.nodes, inline=False, cores=16).max_trainers == trainers
+
+
+def test_a_host_without_a_gpu_trains_an_auto_job_on_all_cores() -> None:
+    job = compose_job(make_algorithm_arm("dpsgd", train={"device": "auto"}), 1)
+    job = replace(job, footprint=Footprint(uses_torch=True))
+    assert estimate_memory(job, job.arm.nodes, inline=False, cores=16).fit_trainers(10**12).max_trainers == 16
 
 
 def test_job_is_split_if_its_estimate_exceeds_the_memory_of_one_host() -> None:
