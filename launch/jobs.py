@@ -74,7 +74,7 @@ class JobScheduler:
         self._manifest, self._executor, self._display, self._cores = manifest, executor, display, cores
         specs = {job.arm.name: job.spec for job in jobs}
         self._lengths = {name: _describe_length(spec) for name, spec in specs.items()}
-        self._threads = {job.number: job.arm.train.threads for job in jobs}
+        self._threads = {job.number: job.spec.threads for job in jobs}
         self._start_times_s: dict[int, float] = {}
         self._restarts = defaultdict[int, RestartHistory](RestartHistory)
         self._host_returns = 0

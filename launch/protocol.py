@@ -234,7 +234,7 @@ class ServeJob(NamedTuple):
         partition_path: the file in which to save each node's sample indices, or None if another host saves
             them.
         cores: the number of cores that the trainers of all jobs may occupy, or 0 for ``trainers``.
-        max_trainers: the number of CPU trainers up to which the pool may grow.
+        max_trainers: the most CPU trainers that the job may use. The pool grows when it needs them.
         workers: the number of the job's workers on this host.
     """
 
@@ -521,7 +521,7 @@ class LoadJob(NamedTuple):
         files: the contents of the input files, by their path on the launcher's machine. Empty if this host is
             that machine.
         inline: whether a single process runs all nodes.
-        max_trainers: the most CPU trainers that the host's cores and memory allow, for all its jobs together.
+        max_trainers: the most CPU trainers that the host's cores and memory allow for the job.
     """
 
     world: bytes

@@ -284,7 +284,7 @@ class ClusterExecutor(Executor):
         if self._inline and (by_gpus := limit_inline_jobs(spec.training, facts.get("gpus", 0))):
             return max(1, min(by_memory, by_gpus))
         if self._inline:
-            by_cores = min(by_cores, cores // spec.arm.train.threads)
+            by_cores = min(by_cores, cores // spec.threads)
         elif estimate_split_overhead(spec) < _MAX_OVERHEAD_OF_LONG_ROUNDS:
             speed = estimate_speeds(spec, self._hosts.only(name), {name: facts})[name]
             by_cores = min(

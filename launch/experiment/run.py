@@ -277,6 +277,11 @@ class JobSpec:
         """Whether the job's results depend on the speed of this machine."""
         return self.arm.run.clock == "wall" or self.training.measured
 
+    @property
+    def threads(self) -> int:
+        """The number of cores that a training step uses. ``train.threads`` has no effect on a GPU."""
+        return 1 if self.training.needs_gpu else self.arm.train.threads
+
     @cached_property
     def round_bound(self) -> int:
         """The most rounds that a node runs if no round is shorter than its nominal compute time, or 0.

@@ -39,7 +39,7 @@ def estimate_split_overhead(job: JobSpec) -> float:
 def count_usable_cores(job: JobSpec) -> int:
     """Return the most cores that the training of ``job`` can use at once."""
     models = 1 if job.world.centralized else job.arm.nodes
-    return models * job.arm.train.threads
+    return models * job.threads
 
 
 def estimate_speed(job: JobSpec, host: Host, cores: int, facts: Mapping[str, Any]) -> float:

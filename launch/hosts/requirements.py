@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from ipaddress import ip_address
 from itertools import chain, product
 from pathlib import Path
@@ -117,20 +117,38 @@ def count_local_jobs(
 
 
 def count_split_jobs(jobs: Iterable[JobSpec], hosts: Hosts, facts: Mapping[str, Facts]) -> int:
-    """Return how many of ``jobs`` fit into memory at once, if each is split over all ``hosts``."""
-    estimates: dict[str, list[MemoryEstimate]] = {}
-    known = set()
+    """Return for how many of ``jobs`` at once the memory and the ports suffice, if each job is split."""
+    parts: dict[str, dict[Hashable, tuple[JobSpec, Placement]]] = {}
     for job, turn in product({job.arm.name: job for job in jobs}.values(), range(len(hosts.hosts))):
         placement = place_by_facts(job, hosts, facts, turn)
         for name in set(placement.host_of.values()):
-            if (part := (job, name, len(placement.nodes_on(name)), placement.helpers_on(name))) not in known:
-                known.add(part)
-                estimate = estimate_host_memory(
-                    job, placement, name, free_bytes=facts[name]["memory_available"]
-                )
-                estimates.setdefault(name, []).append(estimate)
-    counts = (count_fitting_jobs(each, facts[name]["memory_available"]) for name, each in estimates.items())
+            size = job, len(placement.nodes_on(name)), placement.helpers_on(name)
+            parts.setdefault(name, {})[size] = job, placement
+    counts = [
+        _count_parts(host, parts[host.name].values(), facts[host.name])
+        for host in hosts.hosts
+        if host.name in parts
+    ]
     return min(counts, default=1)
+
+
+def _count_parts(host: Host, parts: Collection[tuple[JobSpec, Placement]], facts: Facts) -> int:
+    """Return how many of the largest of these ``parts`` of split jobs fit on ``host`` at once."""
+    free_bytes = facts["memory_available"]
+    estimates = (
+        estimate_host_memory(job, placement, host.name, free_bytes=free_bytes) for job, placement in parts
+    )
+    count = count_fitting_jobs(estimates, free_bytes)
+    ports = max(placement.count_tcp_ports(host.name) for _, placement in parts)
+    if host.port_range is not None and ports:
+        count = min(count, _count_free_ports(host.port_range, facts) // ports)
+    return max(1, count)
+
+
+def _count_free_ports(port_range: tuple[int, int], facts: Facts) -> int:
+    first, last = port_range
+    free: int | None = facts.get("ports_free")
+    return last - first + 1 if free is None else free
 
 
 def describe_memory_shortage(job: JobSpec, facts: Facts, *, inline: bool) -> str:
@@ -304,9 +322,8 @@ def _check_host(
         )
     if host.port_range is None:
         return
-    first, last = host.port_range
-    free, taken = host_facts.get("ports_free"), host_facts.get("ports_taken")
-    free = last - first + 1 if free is None else free
+    free = _count_free_ports(host.port_range, host_facts)
+    taken = host_facts.get("ports_taken")
     # With the detected core counts, a host may get more workers than the hosts file alone suggested.
     if free < sockets:
         in_use = f" (in use: {', '.join(map(str, taken))}, ...)" if taken else ""

@@ -15,6 +15,7 @@ from decentral.launch.hosts.balance import (
     estimate_work,
 )
 from decentral.launch.hosts.hosts import Hosts
+from decentral.launch.hosts.memory import may_use_gpu
 from decentral.launch.hosts.placement import estimate_speeds, place_job
 from decentral.launch.hosts.requirements import check_facts, check_job_on_hosts, estimate_host_memory
 
@@ -61,14 +62,14 @@ def find_eligible_hosts(
     eligible = [host.name for host in hosts.hosts if host.share]
     host_count = len(eligible)
     reason = ""
-    # The jobs of an arm need the same resources, except for disk space, which grows with the rounds. So it is
-    # enough to check the longest job of each arm.
-    longest = {job.arm.name: job for job in sorted(jobs, key=attrgetter("round_bound"))}
     if any(job.depends_on_machine_speed for job in jobs):
         reason = "a real-time job needs all cores to keep pace"
     elif any(host.nodes is not None or host.regions is not None for host in hosts.hosts):
         reason = f"{hosts.source} assigns nodes to hosts"
     else:
+        # The jobs of an arm need the same resources, except for disk space, which grows with the rounds. So
+        # it is enough to check the longest job of each arm.
+        longest = {job.arm.name: job for job in sorted(jobs, key=attrgetter("round_bound"))}
         problems = {
             name: _find_host_problems(longest.values(), hosts.only(name), facts, inline=inline)
             for name in eligible
@@ -92,16 +93,28 @@ def find_eligible_hosts(
         return eligible
     if reason or not 2 * len(eligible) > host_count > 1:
         return []
+    return [] if _prefers_split(jobs, hosts, facts, eligible) else eligible
+
+
+def _prefers_split(
+    jobs: Sequence[JobSpec],
+    hosts: Hosts,
+    facts: Mapping[str, Mapping[str, Any]],
+    eligible: Sequence[str],
+) -> bool:
+    """Return whether to split ``jobs`` over all hosts, although they fit on the ``eligible`` ones."""
     speeds = estimate_speeds(max(jobs, key=estimate_work), hosts, facts)
     whole_speeds = {name: speeds[name] for name in eligible}
-    # With few jobs, some hosts would stay idle. That is acceptable only if the others have a core per node.
-    has_ample_cores = all(count_usable_cores(job) <= min(whole_speeds.values()) for job in jobs)
-    if len(jobs) < host_count and not (len(jobs) > 1 and has_ample_cores):
-        return []
-    is_split_faster = estimate_whole_time(jobs, whole_speeds) > MIN_SPEEDUP * estimate_split_time(
-        jobs, speeds
-    )
-    return [] if is_split_faster and not check_facts(longest.values(), hosts, facts) else eligible
+    if len(jobs) < sum(speed > 0 for speed in speeds.values()):
+        # Some hosts would stay idle. That is acceptable only if the others have a core per node.
+        cores = min(whole_speeds.values())
+        if len(jobs) == 1 or any(may_use_gpu(job) or count_usable_cores(job) > cores for job in jobs):
+            return True
+    if estimate_whole_time(jobs, whole_speeds) <= MIN_SPEEDUP * estimate_split_time(jobs, speeds):
+        return False
+    if any(job.training.needs_gpu for job in jobs) and any(each.get("gpus") == 0 for each in facts.values()):
+        return False  # Whole jobs can avoid the hosts without a GPU.
+    return not check_facts({job.arm.name: job for job in jobs}.values(), hosts, facts)
 
 
 def _has_memory(

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import socket
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -86,6 +86,10 @@ class PendingRequest(NamedTuple):
         """The number of cores that the request occupies on a CPU trainer."""
         return self.job.threads if isinstance(self.request, Train | RunBatch) else 1
 
+    def may_be_joined_after(self, other: PendingRequest) -> bool:
+        """Return whether more requests for this request's batch may arrive when ``other`` is answered."""
+        return other.job is self.job or other.batch_key == self.batch_key
+
     def repeats(self, other: PendingRequest) -> bool:
         """Return whether the reply to the request ``other`` can also answer this request."""
         if self.evaluation_key is None or self.job.evaluations is None:
@@ -113,7 +117,6 @@ class Dispatcher:
         trainers: the running trainers.
         waiting: the requests that no trainer has yet, oldest first.
         cores: the number of cores that the CPU trainers may occupy at once.
-        max_trainers: the number of CPU trainers up to which the pool grows when it needs more.
         workers: the number of workers that the running jobs have on this host.
     """
 
@@ -122,7 +125,7 @@ class Dispatcher:
         self._jobs: dict[PoolJob, protocol.ServeJob] = {}
         self.trainers: list[TrainerProcess] = []
         self.waiting: list[PendingRequest] = []
-        self.cores = self.max_trainers = self.workers = 0
+        self.cores = self.workers = 0
 
     def add_job(self, job: PoolJob, command: protocol.ServeJob) -> None:
         """Adopt the limits in ``command``, and start the trainers that ``job`` needs from the beginning."""
@@ -154,8 +157,9 @@ class Dispatcher:
         job = pending.job
         if pending.request.node in job.homes or not _needs_home(pending):
             return
-        eligible = [trainer for trainer in self.trainers if trainer.device in job.devices]
-        home = min(eligible, key=lambda trainer: (trainer.residents, bool(trainer.work)))
+        home = min(
+            self._list_usable_trainers(job), key=lambda trainer: (trainer.residents, bool(trainer.work))
+        )
         if home.residents and self._can_grow(job):
             home = self._add_trainer("cpu")
         home.residents += 1
@@ -191,7 +195,7 @@ class Dispatcher:
             trainer = self._get_required_trainer(pending) or self._find_idle_trainer(pending)
             if trainer is None or trainer.work:
                 continue
-            if work := self._form_batch(trainer, pending, cores_are_shared=busy_cores > 0):
+            if work := self._form_batch(trainer, pending, running):
                 self._give(trainer, work)
                 return trainer
         return None
@@ -224,20 +228,21 @@ class Dispatcher:
         def count_other_residents(trainer: TrainerProcess) -> int:
             return trainer.residents - (trainer is own_home)
 
-        idle = [trainer for trainer in self.trainers if not trainer.work and trainer.device in job.devices]
+        idle = [trainer for trainer in self._list_usable_trainers(job) if not trainer.work]
         best = min(idle, key=count_other_residents, default=None)
         if (best is None or count_other_residents(best)) and self._can_grow(job):
             return self._add_trainer("cpu")
         return best
 
     def _form_batch(
-        self, trainer: TrainerProcess, first: PendingRequest, *, cores_are_shared: bool
+        self, trainer: TrainerProcess, first: PendingRequest, running: Sequence[PendingRequest]
     ) -> list[PendingRequest]:
         """Return ``first`` and the requests to train with it, or nothing to wait for a fuller batch."""
         limit = 1 if first.batch_key is None else first.job.trainer.max_batched
         on_cpu = trainer.device == "cpu"
         if on_cpu:  # Leave models for the other cores.
-            limit = min(limit, _round_down_to_power_of_two(max(1, self.workers // self.cores)))
+            cores = min(self.cores, self._get_max_trainers(first.job))
+            limit = min(limit, _round_down_to_power_of_two(max(1, self.workers // cores)))
         work = [first]
         for pending in self.waiting:
             if len(work) == limit:
@@ -247,7 +252,7 @@ class Dispatcher:
                 work.append(pending)
         if not on_cpu:
             return work
-        if cores_are_shared and len(work) < MIN_BATCHED_IF_BUSY <= limit:
+        if len(work) < MIN_BATCHED_IF_BUSY <= limit and any(map(first.may_be_joined_after, running)):
             return []
         # On a CPU, batches are padded to a power of two, and padding costs as much time as real models.
         power_of_two = _round_down_to_power_of_two(len(work))
@@ -256,11 +261,19 @@ class Dispatcher:
     def _update_limits(self) -> None:
         commands = self._jobs.values()
         self.cores = max((command.cores or command.trainers for command in commands), default=0)
-        self.max_trainers = max((command.max_trainers for command in commands), default=0)
         self.workers = sum(command.workers for command in commands)
 
     def _can_grow(self, job: PoolJob) -> bool:
-        return job.devices == ["cpu"] and self._count_trainers("cpu") < self.max_trainers
+        return job.devices == ["cpu"] and self._count_trainers("cpu") < self._get_max_trainers(job)
+
+    def _get_max_trainers(self, job: PoolJob) -> int:
+        command = self._jobs[job]
+        return max(command.trainers, command.max_trainers)
+
+    def _list_usable_trainers(self, job: PoolJob) -> list[TrainerProcess]:
+        """Return the trainers for ``job``. If its steps need much memory, it may use only the first few."""
+        trainers = [trainer for trainer in self.trainers if trainer.device in job.devices]
+        return trainers[: self._get_max_trainers(job)] if job.devices == ["cpu"] else trainers
 
     def _count_trainers(self, device: str) -> int:
         return sum(trainer.device == device for trainer in self.trainers)

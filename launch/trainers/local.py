@@ -418,7 +418,7 @@ def _measure_step_ns(learning: LocalLearning) -> float:
     if key in _step_ns_cache:
         return _step_ns_cache[key]
     read_clock_ns = read_work_clock_ns
-    if on_gpu or sgd.threads > 1:
+    if on_gpu or (sgd.threads > 1 and learning.torch_model):
         read_clock_ns = perf_counter_ns  # CPU time would miss the wait for the GPU or for other threads.
     if on_gpu:
         alone = training.train.model_copy(update={"together": 1})  # A real node trains only its own model.

@@ -67,8 +67,11 @@ def test_run_resumes_from_a_checkpoint_on_other_hosts(lab3: Lab, tmp_path: Path)
     expected = inline_results(tmp_path / "here", long_experiment(ROUNDS))
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     experiment = long_experiment(ROUNDS, checkpoint_every=CHECKPOINT_EVERY)
-    with Run(tmp_path / "run", experiment, "--hosts", hosts, *STOP_ON_FAILURE) as run:
+    with Run(tmp_path / "run", experiment, "--hosts", hosts, "--spread", "nodes", *STOP_ON_FAILURE) as run:
         run.wait_for_first_round(arm="asynchronous")
+        wait_for(
+            "the first arm is not done", lambda: run.manifest["jobs"][0]["state"] == "done", START_TIMEOUT_S
+        )
         wait_for("no checkpoint", lambda: list(run.run_folder.glob(CHECKPOINT_GLOB)), START_TIMEOUT_S)
         with pause_node(lab3, run, 1, "asynchronous"):
             lab3.power_cut(2)

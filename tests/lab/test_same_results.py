@@ -22,6 +22,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 EXPERIMENTS = {"quadratic": short_experiment(), "digits": digits_experiment()}
+SPLIT = "--spread", "nodes"
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +34,7 @@ def here(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Results]:
 def check_all_hosts(lab: Lab, folder: Path, experiment: str, expected: Results) -> None:
     """Run ``experiment``, and check that every host gets nodes and the results are as expected."""
     hosts = write_hosts(lab, folder / "hosts.toml")
-    with Run(folder, experiment, "--hosts", hosts, report=True) as run:
+    with Run(folder, experiment, "--hosts", hosts, *SPLIT, report=True) as run:
         assert run.wait_for_exit(300) == 0, run.output
         assert run.results == expected
         assert all(run.nodes_on(name) for name in lab.addresses)
@@ -67,8 +68,8 @@ def test_concurrent_runs_on_the_same_hosts_do_not_interfere(lab3: Lab, tmp_path:
     expected = inline_results(tmp_path / "here", long_experiment(1000))
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     with (
-        Run(tmp_path / "one", long_experiment(1000), "--hosts", hosts) as one,
-        Run(tmp_path / "other", long_experiment(1000), "--hosts", hosts) as other,
+        Run(tmp_path / "one", long_experiment(1000), "--hosts", hosts, *SPLIT) as one,
+        Run(tmp_path / "other", long_experiment(1000), "--hosts", hosts, *SPLIT) as other,
     ):
         with ExitStack() as stack:
             for run in (one, other):
@@ -128,7 +129,7 @@ def test_clocks_minutes_apart_and_occupied_ports(
     taken = range(20000, 20010)
     with (
         occupy_ports(lab3, 2, taken),
-        Run(tmp_path / "run", short_experiment(), "--hosts", hosts) as run,
+        Run(tmp_path / "run", short_experiment(), "--hosts", hosts, *SPLIT) as run,
     ):
         seen = wait_for("nobody listens", lambda: listening_ports(lab3, 2) - {22, *taken}, START_TIMEOUT_S)
         assert run.wait_for_exit(300) == 0, run.output

@@ -15,6 +15,7 @@ from decentral.launch.hosts.balance import choose_host, get_start_order
 from decentral.launch.hosts.hosts import Host, Hosts, load_hosts
 from decentral.launch.hosts.limits import confine_to_cores, limit_facts, parse_memory
 from decentral.launch.hosts.placement import place_by_facts
+from decentral.launch.hosts.requirements import count_split_jobs
 from decentral.launch.hosts.spread import find_eligible_hosts
 from decentral.launch.plan.memory_plan import measure_footprints
 from decentral.launch.session import RunOptions
@@ -58,6 +59,25 @@ def test_jobs_are_split_if_that_is_faster(cores, rounds, samples, is_split):
 def test_jobs_stay_whole_if_the_hosts_lack_the_ports_for_a_split():
     hosts = Hosts(hosts=tuple(Host(name=name, cores=16, ports="2000-2001") for name in "abc"), source="")
     assert find_eligible_hosts([make_spec()] * 4, hosts, {}, "auto", inline=False) == ["a", "b", "c"]
+
+
+def test_few_gpu_jobs_are_split_so_that_no_gpu_is_idle():
+    facts = {f"h{i}": {"cores": 64, "gpus": 1} for i in range(4)}
+    jobs = [make_spec(nodes=8, train={"device": "cuda"})] * 2
+    assert find_eligible_hosts(jobs, make_hosts([None] * 4), facts, "auto", inline=False) == []
+
+
+def test_gpu_jobs_are_not_split_onto_a_host_without_a_gpu():
+    facts = {f"h{i}": {"cores": 16, "gpus": gpus} for i, gpus in enumerate([1, 1, 0])}
+    jobs = [make_spec(nodes=64, train={"device": "cuda"})] * 3
+    assert find_eligible_hosts(jobs, make_hosts([None] * 3), facts, "auto", inline=False)
+
+
+def test_the_free_ports_limit_the_number_of_split_jobs():
+    """A host runs up to 15 nodes, the observer and the timekeeper of each job."""
+    hosts = Hosts(hosts=(Host(name="a", ports="2000-2050"), Host(name="b")), source="")
+    facts = {name: {"cores": 16, "memory_available": 1 << 40} for name in "ab"}
+    assert count_split_jobs([make_spec()], hosts, facts) == 3
 
 
 def test_short_jobs_share_a_host_while_a_long_job_runs():

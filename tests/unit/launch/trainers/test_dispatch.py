@@ -167,6 +167,19 @@ def test_a_second_trainer_waits_for_a_fuller_batch_if_nodes_are_plentiful():
     assert [len(trainer.work) for trainer in pool.train(job, [12])] == [12]
 
 
+def test_a_small_job_does_not_wait_for_a_batch_that_other_jobs_cannot_fill():
+    pool = Pool(2)
+    assert len(pool.train(pool.add_job(64), [0], steps=STEPS + 1)) == 1
+    assert [len(trainer.work) for trainer in pool.train(pool.add_job(8, max_batched=32), range(8))] == [8]
+
+
+def test_a_job_that_needs_much_memory_uses_only_a_few_of_the_trainers():
+    pool = Pool(16)
+    pool.finish(pool.train(pool.add_job(16), range(16)))
+    pool.max_trainers = 2
+    assert len(pool.train(pool.add_job(16), range(16))) == 2
+
+
 def test_steps_with_several_threads_occupy_several_cores():
     pool = Pool(8)
     assert len(pool.train(pool.add_job(8, threads=4), range(8))) == 2
