@@ -94,6 +94,7 @@ class Environment:
         self.path, self.folder = path, folder
         self.variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
         self.variables.pop("PYTHONDONTWRITEBYTECODE", None)  # Modules are compiled once, on first use.
+        self.variables.pop("PYTEST_ADDOPTS", None)  # It may name plugins that this environment lacks.
 
     def run(self, *arguments: str) -> str:
         """Run a program of this environment, assert that it succeeds, and return its output."""
