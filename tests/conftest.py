@@ -144,9 +144,10 @@ class ResourceSnapshot:
 
     def leaks_since(self, before: ResourceSnapshot) -> list[str]:
         """Return a description of each resource that the test has acquired since the snapshot ``before``."""
-        processes = [
-            text for pid in sorted(self.processes - before.processes) if (text := _describe_test_process(pid))
+        new = [
+            pid for pid in sorted(self.processes - before.processes) if not _is_shared_trainer(pid, before)
         ]
+        processes = [text for pid in new if (text := _describe_test_process(pid))]
         descriptors = [
             f"descriptor {fd} -> {target}" for fd, target in sorted(self.descriptors - before.descriptors)
         ]
@@ -181,6 +182,15 @@ def _list_sockets_and_pipes() -> Iterator[tuple[int, str]]:
             continue
         if kind := {stat.S_IFSOCK: "socket", stat.S_IFIFO: "pipe"}.get(stat.S_IFMT(status.st_mode)):
             yield fd, f"{kind}:[{status.st_ino}]"
+
+
+def _is_shared_trainer(pid: int, before: ResourceSnapshot) -> bool:
+    """Return whether ``pid`` is a trainer that the pool of a shared executor has added during the test."""
+    try:
+        ancestors = [parent.pid for parent in psutil.Process(pid).parents()]  # the pool, the agent and pytest
+    except (psutil.NoSuchProcess, psutil.AccessDenied):
+        return False
+    return ancestors[2:3] == [os.getpid()] and ancestors[0] in before.processes
 
 
 def _describe_test_process(pid: int) -> str | None:
