@@ -14,7 +14,7 @@ from tests.support.harness import arm, run
 def share_executor(executor: ClusterExecutor, folders: pytest.TempPathFactory) -> Iterator[ClusterExecutor]:
     """Start ``executor``, yield it for a fixture, and close it."""
     with closing(executor):
-        # The first job starts the agent and its trainer pool, which would otherwise count as a leak of the first test.
+        # The first job starts the agent, which would otherwise count as a leak of the first test.
         run(arm(nodes=16), folders.mktemp("first"), executor=executor)
         yield executor
 
