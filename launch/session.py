@@ -39,7 +39,7 @@ from decentral.launch.content_digest import checksum_arrays
 from decentral.launch.executors.executor import Executor
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment, arm_folder_names
-from decentral.launch.experiment.sweep import tuned_scenario_notes
+from decentral.launch.experiment.sweep import select_kept_scenarios, tuned_scenario_notes
 from decentral.launch.hosts.balance import get_start_order
 from decentral.launch.hosts.hosts import Hosts
 from decentral.launch.hosts.limits import MEMORY_FORMAT, limit_facts, parse_memory
@@ -370,7 +370,9 @@ def _run_after_tuning(tuning_folder: Path, study: Study, options: RunOptions, di
     from decentral.results.sweeps import select_hyperparameters
 
     folder, manifest = RunFolder(tuning_folder.parent), read_status(tuning_folder).manifest
-    chosen = select_hyperparameters(read_run(tuning_folder))
+    per_scenario = bool(select_kept_scenarios(study.experiment))
+    notes = tuned_scenario_notes(study.experiment)
+    chosen = select_hyperparameters(read_run(tuning_folder), per_scenario=per_scenario)
     for line in chosen.lines:
         display.note(line)
     if (code := options.code or read_run_code(tuning_folder, manifest)) is not None:
@@ -387,7 +389,7 @@ def _run_after_tuning(tuning_folder: Path, study: Study, options: RunOptions, di
         jobs=tuple(replace_job_paths(spec, copies) for spec in study.jobs),
     )
     options = replace(options, reuse=manifest.get("reuse"), overrides=manifest.get("overrides"))
-    return _start_run(study, options, display, lambda: folder, tuned_scenario_notes(study.experiment))
+    return _start_run(study, options, display, lambda: folder, notes)
 
 
 def _start_run(
@@ -828,9 +830,12 @@ def resume_run(run: Path, options: RunOptions, display: Progress) -> Path:
     tuning_folder = _resume_jobs(status, replace(options, report=False), display)
     executor, _ = adapt_executor(status.manifest["executor"], options.hosts)
     options = replace(options, out=parent.parent, executor=executor)
-    experiment = load_experiment(RunFolder(parent)).model_copy(update={"tune": None})
-    with restore_run(experiment, tuning_folder, options, display) as (experiment, code):
-        study = build_study(experiment)
+    with restore_run(load_experiment(RunFolder(parent)), tuning_folder, options, display) as (
+        experiment,
+        code,
+    ):
+        study = build_study(experiment.model_copy(update={"tune": None}))  # The tuning jobs are finished.
+        study = replace(study, experiment=study.experiment.model_copy(update={"tune": experiment.tune}))
         return _run_after_tuning(tuning_folder, study, replace(options, code=code), display)
 
 

@@ -1,8 +1,14 @@
-"""State the assumptions of the emulated network on which a run's times depend most."""
+"""State the assumptions on which a run's times depend most: its network, and how long training takes."""
 
 from __future__ import annotations
 
-from decentral.results.read import Run
+import math
+from collections.abc import Container
+from typing import NamedTuple
+
+from decentral.results.quantities import format_range
+from decentral.results.read import JOB, Run
+from decentral.results.tables import clock_name
 
 _BOTTLENECKS = {
     "uplink": "download bandwidth is unlimited",
@@ -10,9 +16,22 @@ _BOTTLENECKS = {
 }
 
 
+class Durations(NamedTuple):
+    """The shortest and the longest nominal durations in some jobs, in seconds.
+
+    Attributes:
+        training_s: the local training of one round.
+        transfer_s: the transfer of one whole model that has a link to itself, without latency or overhead.
+    """
+
+    training_s: tuple[float, float]
+    transfer_s: tuple[float, float]
+
+
 def describe_network_assumptions(run: Run) -> str:
-    """Return one sentence about bottlenecks and TCP. It is empty if the run emulated no network."""
+    """Return the sentences about bottlenecks, TCP and compute time, or "" if the run emulated no network."""
     descriptions = set()
+    arms = set()
     for (arm, _), header in run.network.headers.items():
         contention = header.get("contention")
         if contention not in _BOTTLENECKS or header.get("server") == "centralized":
@@ -21,8 +40,46 @@ def describe_network_assumptions(run: Run) -> str:
             continue
         tcp = "with" if header.get("tcp") else "without"
         descriptions.add(f"{_BOTTLENECKS[contention]}, and messages travel {tcp} the overhead of TCP")
+        arms.add(arm)
     if not descriptions:
         return ""
-    if len(descriptions) > 1:
-        return "The arms' networks differ in whether they limit download bandwidth or emulate TCP."
-    return f"In the emulated network, {descriptions.pop()}."
+    network = "The arms' networks differ in whether they limit download bandwidth or emulate TCP."
+    if len(descriptions) == 1:
+        network = f"In the emulated network, {descriptions.pop()}."
+    if (durations := find_durations(run, arms)) is None:
+        return network
+    return (
+        f"{network} A round's training takes {_format_durations(*durations.training_s)}, and sending one "
+        f"whole model takes {_format_durations(*durations.transfer_s)}."
+    )
+
+
+def find_durations(run: Run, arms: Container[str]) -> Durations | None:
+    """Return how long training and transfers take in ``arms``, or None if the logs do not say.
+
+    In wall-clock time, training has no nominal duration. Logs of 0.2.0 and earlier lack the model's size.
+    """
+    jobs = [job for job in run.jobs if job.arm in arms and (job.arm, job.seed) in run.network.headers]
+    if not jobs or not all(job.model_bytes for job in jobs) or clock_name(run).startswith("wall"):
+        return None
+    uplinks = run.network.uplinks.fillna({"rate_bps": math.inf, "downlink_bps": math.inf})
+    limits = uplinks.groupby(JOB, observed=True)[["rate_bps", "downlink_bps"]].agg(["min", "max"])
+    training_s = []
+    transfer_s = []
+    for job in jobs:
+        if (job.arm, job.seed) not in limits.index:
+            return None
+        header = run.network.headers[job.arm, job.seed]
+        job_limits = limits.loc[job.arm, job.seed]
+        ranges_bps = [tuple(job_limits["rate_bps"]), header.get("pair_bps", (math.inf, math.inf))]
+        if header["contention"] == "both":
+            ranges_bps.append(tuple(job_limits["downlink_bps"]))
+        training_s += header["compute_s"]
+        transfer_s += [8 * job.model_bytes / min(ends) for ends in zip(*ranges_bps, strict=True)]
+    return Durations((min(training_s), max(training_s)), (min(transfer_s), max(transfer_s)))
+
+
+def _format_durations(shortest_s: float, longest_s: float) -> str:
+    if longest_s < 1:
+        return format_range(1e3 * shortest_s, 1e3 * longest_s, "ms")
+    return format_range(shortest_s, longest_s, "s")

@@ -8,7 +8,7 @@ from decentral.results.arm_conditions import Conditions, Difference, find_differ
 from decentral.results.code_versions import describe_code_edits
 from decentral.results.read import Run
 from decentral.results.scenarios import describe_unequal_grids
-from decentral.results.sweeps import describe_boundary_optima, find_sweep_run
+from decentral.results.sweeps import describe_boundary_optima, find_sweep_run, find_tuning_run
 
 
 def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
@@ -16,7 +16,7 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
 
     With ``for_paper``, the sentences give no advice to the user.
     """
-    sweep_run = find_sweep_run(run)
+    sweep_run = find_tuning_run(run) or find_sweep_run(run)
     warnings = [*run.warnings, *describe_code_edits(run.manifest), *describe_unequal_conditions(run)]
     if sweep_run is None:
         return warnings
@@ -35,8 +35,7 @@ def describe_unequal_conditions(run: Run) -> list[str]:
     The result also covers the run's tuning, because unequal conditions bias the choice of hyperparameters.
     """
     sentences = {each.subject: each.describe() for each in _find_run_differences(run)}
-    tuning = find_sweep_run(run)
-    if tuning is not None and tuning is not run:
+    if (tuning := find_tuning_run(run)) is not None:
         for each in _find_run_differences(tuning):
             sentences.setdefault(each.subject, each.describe("The candidates of the tuning"))
     return list(sentences.values())

@@ -68,10 +68,11 @@ from decentral.results.sweeps import MAX_PLOTTED_ARMS, Panel, build_panels, find
 from decentral.results.tables import format_target_times, time_label, time_term
 from decentral.results.target_levels import tabulate_level_times
 from decentral.results.timeline_figure import plot_timeline
+from decentral.results.winner_map import plot_winner_map
 
 _MAX_PANELS = 6
 _MAX_RECORDED_PLOTS = 12
-_SWEEP_PLOTS = ("sweep", "sweep_time", "sweep_tops", "sweep_agreement", "time_use")
+_SWEEP_PLOTS = ("winner_map", "sweep", "sweep_time", "sweep_tops", "sweep_agreement", "time_use")
 _PANEL_PLOTS = (*_SWEEP_PLOTS, "score_time", "score_rounds", "spread_rounds", "consensus_rounds")
 """The figures that are drawn for a sweep with many arms, if it needs at most ``_MAX_PANELS`` panels."""
 
@@ -115,6 +116,16 @@ def plots(run: Run) -> list[Plot]:
     )
     metric_title = run.metric.title[:1].upper() + run.metric.title[1:]
     all_plots = [
+        Plot(
+            "winner_map",
+            "The fastest arm",
+            plot_winner_map,
+            "Each cell names the arm that reached the target first, and says how many times as long the next "
+            "arm needed (geometric mean over seeds). “≥” marks a lower bound, for example if that arm missed "
+            "the target. In a tie, the listed arms do not differ significantly from the first of them "
+            "(paired t-tests at the 5 % level, each cell on its own). “Not reached” means that no arm "
+            f"reached the target with every seed. {origin}",
+        ),
         Plot(
             "sweep",
             "Sweep results",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
@@ -72,7 +73,8 @@ def summarize_for_terminal(run: Run) -> TerminalSummary:
     sentences = [build_headline(run), explain_headline(run), describe_lack_of_learning(run)]
     if sweep_run is not run:
         headings, rows = build_terminal_table(run)
-        sentences.append("" if sweep_run is None else _describe_sweep(sweep_run))
+        if sweep_run is not None:
+            sentences.append(_describe_sweep(sweep_run))
     else:
         sweep_table = build_sweep_table(run)
         headings = list(sweep_table.headings)
@@ -359,11 +361,25 @@ def _describe_sweep(run: Run) -> str:
         scope = f" in each of the {len(groups)} scenarios" if len(groups) > 1 else ""
         return f"{best} in the sweep{scope}{next(iter(clauses.values()))}."
     if len(groups) > MAX_LISTED_SCENARIOS:
+        return _summarize_scenarios(run, list(groups.values()))
+    return " ".join(f"{best} with {scenario}{clause}." for scenario, clause in clauses.items())
+
+
+def _summarize_scenarios(run: Run, groups: Sequence[Sequence[Trial]]) -> str:
+    """Return the headline for many scenarios with different results, which counts the wins of each arm."""
+    if has_hyperparameters(run):
         return (
             f"The best choice differs between the {len(groups)} scenarios. The table marks it for each "
             "scenario."
         )
-    return " ".join(f"{best} with {scenario}{clause}." for scenario, clause in clauses.items())
+    winners = [find_significant_winner(run, trials) for trials in groups]
+    wins = Counter(winner.arm for winner in winners if winner is not None)
+    clauses = join_with_and([f"{arm} in {count}" for arm, count in wins.most_common()])
+    best = "The first arm to reach the target" if run.stopped_jobs else "The arm with the best final result"
+    sentence = f"{best} is {clauses} of the {len(groups)} scenarios."
+    if undecided := len(groups) - wins.total():
+        sentence += f" No arm is significantly better than the others in the remaining {undecided}."
+    return sentence
 
 
 def _describe_hyperparameters(trials: Mapping[str, Trial]) -> str:

@@ -236,10 +236,9 @@ def _describe_target(run: Run, shown: _Columns) -> list[str]:
 
 def _list_caveats(run: Run) -> list[str]:
     """Return the sentences of the caption about anything else that affects how the numbers are read."""
-    sweep_run = sweeps.find_sweep_run(run)
+    tuning = sweeps.find_tuning_run(run)
     trained = tables.describe_evaluation_after_training(run)
-    is_tuned = sweep_run not in (None, run)
-    tuned_entries = sweep_run.resolved["sweep"] if sweep_run is not None and is_tuned else ()
+    tuned_entries = () if tuning is None or sweeps.is_tuned_per_scenario(run) else tuning.resolved["sweep"]
     conditions = ", ".join(filter(is_scenario, tuned_entries))
     caveats = {
         "Centralized training ignores the network, slow nodes, churn, adversaries and privacy noise.": bool(
@@ -251,12 +250,12 @@ def _list_caveats(run: Run) -> list[str]:
         "The metrics include only honest nodes.": any(job.adversaries for job in run.jobs),
         "Nodes that crashed are left out of the metrics.": any(job.lost for job in run.jobs),
         "Nodes whose metric is undefined are left out of the mean.": run.evaluations["left_out"].any(),
-        "The hyperparameters were chosen on the validation split.": is_tuned,
+        "The hyperparameters were chosen on the validation split.": tuning is not None,
         f"The tuning also chose {conditions}, so the methods may have run under different conditions.": bool(
             conditions
         ),
         "The best of several hyperparameter values is optimistic, because it is selected on the same data.": (
-            sweep_run is run and sweeps.has_hyperparameters(run)
+            sweeps.find_sweep_run(run) is run and sweeps.has_hyperparameters(run)
         ),
         "Methods that were stopped at the target have no final results.": bool(run.stopped_jobs),
         "The run is incomplete.": not run.complete,

@@ -213,6 +213,7 @@ class Job:
         losses: a description of each lost node, from the manifest.
         adversaries: the Byzantine nodes, which are excluded from the metrics.
         parameters: the number of model parameters, or 0 if no log records it.
+        model_bytes: the size of a message with the whole model, or 0 if no log records it.
         rows: the number of training samples of each node that has a log, in the order of the nodes.
         stopped_s: if ``run.stop_at_target`` ended the job, the time of the evaluation that met the target.
             The job's evaluations end there, and it has no final evaluation.
@@ -239,6 +240,7 @@ class Job:
     stopped_s: float | None = None
     evaluates_server: bool = False
     origin: tuple[Path, str] | None = None
+    model_bytes: int = 0
 
     @property
     def living(self) -> int:
@@ -1046,6 +1048,7 @@ class _Reader:
             lost=tuple(sorted(lost)),
             adversaries=tuple(sorted(adversaries)),
             parameters=max((log.header.get("d", 0) for log in logs.values()), default=0),
+            model_bytes=max((log.header.get("model_bytes", 0) for log in logs.values()), default=0),
             rows=tuple(log.header["shard"] for log in logs.values() if log.header.get("shard")),
         )
 

@@ -220,7 +220,8 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         ]
         for cost in (False, True)
     )
-    is_large_sweep = len(run.arms) > sweeps.MAX_PLOTTED_ARMS and sweeps.find_sweep_run(run) is run
+    is_sweep = sweeps.find_sweep_run(run) is run
+    is_large_sweep = is_sweep and len(run.arms) > sweeps.MAX_PLOTTED_ARMS
     differences, pairs_note = (None, "") if is_large_sweep else build_paired_table(run)
     differing, common = tables.split_settings(run)
     target_table, origin = tables.build_target_table(run)
@@ -238,7 +239,8 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         reading=explain_curves(run),
         facts=list_facts(run),
         banner=build_banner(run),
-        sweep=sweeps.build_sweep_section(run),
+        sweep=sweeps.build_sweep_section(run) if is_sweep else None,
+        tuning=sweeps.build_tuning_section(run),
         notes=[
             *list_warnings(run),
             *filter(None, [describe_lack_of_learning(run), tables.describe_stopped_jobs(run)]),
@@ -309,7 +311,9 @@ def list_facts(run: Run) -> list[tuple[str, str]]:
     nodes = sorted({(job.nodes, len(job.adversaries)) for job in run.jobs if job.nodes})
     seeds = sorted({job.seed for job in run.jobs})
     directions = {True: "higher is better", False: "lower is better", None: "direction unknown"}
-    sizes = sorted({job.parameters for job in run.jobs if job.parameters})
+    sizes = sorted(
+        {(job.parameters, job.model_bytes or 4 * job.parameters) for job in run.jobs if job.parameters}
+    )
     train_sizes = sorted({sum(job.rows) for job in run.jobs if len(job.rows) == job.nodes})
     finals = select_final_rows(run.evaluations)
     test_sizes = sorted(set(finals["samples"].dropna()))
@@ -334,7 +338,7 @@ def list_facts(run: Run) -> list[tuple[str, str]]:
         ("partition", "; ".join(partition_texts)),
         ("training samples", ", ".join(f"{count:,}" for count in train_sizes if count)),
         (f"{evaluation_split(run)} samples", test_size_text),
-        ("model", ", ".join(f"{size:,} parameters, {4e-6 * size:.3g} MB" for size in sizes)),
+        ("model", ", ".join(f"{count:,} parameters, {size / 1e6:.3g} MB" for count, size in sizes)),
         ("graph", tables.describe_topologies(run)),
         ("spectral gap", str(run.manifest.get("spectral_gap") or "")),
         ("clock", tables.clock_name(run) or DASH),
@@ -379,8 +383,8 @@ def describe_lost_nodes(run: Run) -> list[str]:
 
 def describe_damaged_tuning(run: Run) -> list[str]:
     """Return a note for each job with damaged files in the hyperparameter tuning that preceded ``run``."""
-    tuning = sweeps.find_sweep_run(run)
-    if tuning is None or tuning is run:
+    tuning = sweeps.find_tuning_run(run)
+    if tuning is None:
         return []
     return [
         f"The tuning job of {job.arm}, seed {job.seed}, is damaged: {job.cause}."

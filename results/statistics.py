@@ -209,10 +209,20 @@ def find_winner(
     leader = find_leader(results)
     if leader is None or len(results) < 2:
         return None
+    return None if list_unbeaten_rivals(results, leader, beats, methods) else leader
+
+
+def list_unbeaten_rivals(
+    results: Mapping[str, Floats],
+    leader: str,
+    beats: Callable[[Floats, Floats, int], bool],
+    methods: Mapping[str, str] | None = None,
+) -> list[str]:
+    """Return the rivals that are not significantly worse than ``leader``. See ``find_winner``."""
     others = [arm for arm in results if arm != leader]
     rivals = [arm for arm in others if methods and methods[arm] != methods[leader]] or others
     tries = len(results) - len(rivals)
-    return leader if all(beats(results[leader], results[arm], tries) for arm in rivals) else None
+    return [arm for arm in rivals if not beats(results[leader], results[arm], tries)]
 
 
 class Remedies(NamedTuple):

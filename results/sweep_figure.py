@@ -175,12 +175,12 @@ def _plot_measure(run: Run, measure: _Measure) -> Figure | None:
     entries = list(run.resolved["sweep"])
     if len(entries) == 2:
         arms = list(dict.fromkeys(trial.arm for trial in list_trials(run)))
-        if any(all(_tried_values(run, arm, entry) for entry in entries) for arm in arms):
+        if any(all(list_tried_values(run, arm, entry) for entry in entries) for arm in arms):
             return _plot_heat_maps(run, measure, arms, entries)
     return _plot_curves(run, [(measure, entry) for entry in entries])
 
 
-def _tried_values(run: Run, arm: str | None, entry: str) -> list[Any]:
+def list_tried_values(run: Run, arm: str | None, entry: str) -> list[Any]:
     """Return the values of the swept setting ``entry`` that were tried, in the experiment file's order.
 
     Only the values for ``arm`` are returned, or the values for all arms if ``arm`` is None.
@@ -198,11 +198,11 @@ def _plot_curves(run: Run, panel_specs: Sequence[tuple[_Measure, str]]) -> Figur
     figure, panels = new_figure(len(panel_specs), 3.15)
     styles = assign_styles(list(dict.fromkeys(trial.arm for trial in list_trials(run))), run.colors)
     for axes, (measure, entry) in zip(panels, panel_specs, strict=True):
-        values = _tried_values(run, None, entry)
+        values = list_tried_values(run, None, entry)
         positions = _set_up_x_axis(axes, entry, values)
         for arm, style in styles.items():
             arm_trials = [trial for trial in list_trials(run) if trial.arm == arm]
-            if not _tried_values(
+            if not list_tried_values(
                 run, arm, entry
             ):  # The key does not apply to this arm, so its result is constant.
                 if (constant_trial := measure.find_best(arm_trials)) is not None:
@@ -228,7 +228,7 @@ def _plot_curves(run: Run, panel_specs: Sequence[tuple[_Measure, str]]) -> Figur
     return figure
 
 
-def _format_entry_label(entry: str) -> str:
+def format_entry_label(entry: str) -> str:
     """Return the axis label for ``entry``, the name of a swept setting such as ``train.lr``.
 
     If ``entry`` lists several comma-separated settings, each name is shortened to its last part, such as
@@ -238,7 +238,7 @@ def _format_entry_label(entry: str) -> str:
     return make_label(entry if len(keys) == 1 else ", ".join(key.rpartition(".")[2] for key in keys))
 
 
-def _format_ticks(values: Sequence[Any]) -> list[str]:
+def format_ticks(values: Sequence[Any]) -> list[str]:
     """Return an axis tick label for each swept value.
 
     If several settings are swept together, the label shows each setting's value on its own line.
@@ -252,9 +252,9 @@ def _set_up_x_axis(axes: Axes, entry: str, values: Sequence[Any]) -> list[float]
 
     Numbers get a linear axis, or a logarithmic axis if their range is wide. Other values are evenly spaced.
     """
-    axes.set_xlabel(_format_entry_label(entry))
+    axes.set_xlabel(format_entry_label(entry))
     if not all(map(is_number, values)):
-        axes.set_xticks(range(len(values)), _format_ticks(values))
+        axes.set_xticks(range(len(values)), format_ticks(values))
         return list(map(float, range(len(values))))
     if min(values) > 0 and max(values) >= _LOG_AXIS_RATIO * min(values):
         axes.set_xscale("log")
@@ -277,8 +277,8 @@ def _plot_heat_maps(run: Run, measure: _Measure, arms: Sequence[str], entries: S
     colormap = "viridis" if measure.sign > 0 else "viridis_r"
     for axes, arm, title in zip(panels, arms, make_unique_labels(arms), strict=True):
         arm_trials = [trial for trial in list_trials(run) if trial.arm == arm]
-        y = _tried_values(run, arm, y_entry) or [None]
-        x = _tried_values(run, arm, x_entry) or [None]
+        y = list_tried_values(run, arm, y_entry) or [None]
+        x = list_tried_values(run, arm, x_entry) or [None]
         cells = np.full((len(y), len(x)), np.nan)
         for trial in arm_trials:
             cell = y.index(trial.values[y_entry]), x.index(trial.values[x_entry])
@@ -295,9 +295,9 @@ def _plot_heat_maps(run: Run, measure: _Measure, arms: Sequence[str], entries: S
             axes.text(column, row, text, ha="center", va="center", fontsize=7, color=color)
         axes.grid(visible=False)
         axes.set_title(title, fontsize=9)
-        axes.set_xticks(range(len(x)), _format_ticks(x))
-        axes.set_yticks(range(len(y)), _format_ticks(y))
-        axes.set_xlabel(_format_entry_label(x_entry))
-        axes.set_ylabel(_format_entry_label(y_entry))
+        axes.set_xticks(range(len(x)), format_ticks(x))
+        axes.set_yticks(range(len(y)), format_ticks(y))
+        axes.set_xlabel(format_entry_label(x_entry))
+        axes.set_ylabel(format_entry_label(y_entry))
     figure.colorbar(image, ax=panels, label=measure.label)
     return figure

@@ -118,11 +118,22 @@ def find_sweep_run(run: Run) -> Run | None:
 
     This is either ``run`` itself or the earlier run that tuned the hyperparameters for ``run``.
     """
+    return run if is_sweep(run.resolved) else find_tuning_run(run)
+
+
+def find_tuning_run(run: Run) -> Run | None:
+    """Return the earlier run that tuned the hyperparameters for ``run``, or None if there is none."""
     if run.tuning is not None:
         return run.tuning
     if not run.sources and (run.folder / TUNING_FOLDER / "manifest.json").is_file():
         return _read_tuning_run(run)
-    return run if is_sweep(run.resolved) else None
+    return None
+
+
+def is_tuned_per_scenario(run: Run) -> bool:
+    """Return whether ``run`` was tuned with ``tune.per_scenario``, so that it sweeps only the scenarios."""
+    tuning = find_tuning_run(run)
+    return tuning is not None and not has_hyperparameters(run) and has_hyperparameters(tuning)
 
 
 @lru_cache(maxsize=1)
@@ -130,7 +141,7 @@ def _read_tuning_run(run: Run) -> Run:
     return read_run(run.folder / TUNING_FOLDER)
 
 
-@lru_cache(maxsize=1)
+@lru_cache(maxsize=2)  # a run and its tuning
 def list_trials(run: Run) -> tuple[Trial, ...]:
     """Return the results of each arm with each combination of swept values, in the experiment's order."""
     curves = aggregate_by_round(run)
@@ -278,6 +289,7 @@ def build_panels(run: Run) -> list[Panel]:
     arms = {name: arm for name, arm in map_base_arms(run.resolved).items() if name in run.arms}
     has_one_arm = len({*arms.values()}) == 1
     first_keys = [key.strip() for key in next(iter(run.resolved["sweep"])).split(",")]
+    swept_keys = {key.strip() for entry in run.resolved["sweep"] for key in entry.split(",")}
 
     def select_values(name: str, *, for_panel: bool) -> dict[str, Any]:
         """Return some of the swept values of the arm ``name``, by setting.
@@ -287,7 +299,9 @@ def build_panels(run: Run) -> list[Panel]:
         """
         values = run.resolved["variants"][name]["values"]
         return {
-            key: value for key, value in values.items() if for_panel != (has_one_arm and key in first_keys)
+            key: value
+            for key, value in values.items()
+            if key in swept_keys and for_panel != (has_one_arm and key in first_keys)
         }
 
     combinations = [select_values(name, for_panel=True) for name in arms]
@@ -319,7 +333,8 @@ class Selection(NamedTuple):
     The tuning run tries several variants of each arm, one per combination of hyperparameters.
 
     Attributes:
-        arms: maps each arm's name in the experiment file to the name of its best variant.
+        arms: maps each arm's name in the experiment file to the name of its best variant. If each scenario
+            is tuned separately, a description of the scenario follows the arm's name.
         lines: the lines of text that describe the selection to the user.
     """
 
@@ -327,33 +342,66 @@ class Selection(NamedTuple):
     lines: list[str]
 
 
-def select_hyperparameters(run: Run) -> Selection:
-    """Select, for each arm, the hyperparameters that gave the best final metric in the tuning ``run``.
+def select_hyperparameters(run: Run, *, per_scenario: bool = False) -> Selection:
+    """Select the best hyperparameters of each arm in the tuning ``run``, overall or for each scenario.
 
     Raises:
         RunFailed: an arm diverged or has an undefined metric with every value that was tried.
     """
-    best_by_arm = find_best_trials(run, list_trials(run))
-    if failed_arms := sorted({trial.arm for trial in list_trials(run)} - best_by_arm.keys()):
-        if all(trial.nan_reason == "undefined" for trial in list_trials(run) if trial.arm in failed_arms):
-            raise RunFailed(
-                f"{', '.join(failed_arms)}: {run.metric.name} is undefined with every value that was tried, "
-                "although the models did not diverge; use another metric, or more validation samples "
-                "(data.validation)"
-            )
-        raise RunFailed(
-            f"{', '.join(failed_arms)}: the models diverged with every value that was tried; sweep other "
-            "values, such as a smaller train.lr"
-        )
+    groups = group_by_scenario(run) if per_scenario else {"": list(list_trials(run))}
     quantity = build_quantities(run.metric)["node_avg"]
-    lines = [
-        f"chosen on the validation split: {arm} with {format_assignments(trial.values)} "
-        f"({quantity.title} {quantity.format_value(trial.mean)})"
-        for arm, trial in best_by_arm.items()
-    ]
-    lines += describe_unequal_grids(run.resolved)
-    return Selection(
-        {arm: trial.name for arm, trial in best_by_arm.items()}, lines + describe_boundary_optima(run)
+    arms = {}
+    lines = []
+    for scenario, candidates in groups.items():
+        best_by_arm = _choose_trials(run, candidates)
+        if failed := [trial for trial in candidates if trial.arm not in best_by_arm]:
+            raise RunFailed(_explain_failed_tuning(run, failed, scenario))
+        for arm, trial in best_by_arm.items():
+            arms[f"{arm} {scenario}".strip()] = trial.name
+            result = f"{quantity.title} {quantity.format_value(trial.mean)}"
+            if run.stopped_jobs:
+                result = f"target reached with {np.isfinite(trial.times).sum()} of {trial.seeds} seeds"
+            lines.append(
+                f"chosen on the validation split: {arm} with {format_assignments(trial.values)} ({result})"
+            )
+    if per_scenario:
+        lines = [
+            f"chosen on the validation split: hyperparameters for {len(groups)} scenarios (see the report)"
+        ]
+    return Selection(arms, lines + describe_unequal_grids(run.resolved) + describe_boundary_optima(run))
+
+
+def _choose_trials(run: Run, candidates: Sequence[Trial]) -> dict[str, Trial]:
+    """Return the candidate that the tuning ``run`` chooses for each arm.
+
+    If the time to the target decides, an arm may miss the target with all its values. It then gets the values
+    that reach the target with the most seeds, and among these the values with the best final metric.
+    """
+    best_by_arm = find_best_trials(run, candidates)
+    if not run.stopped_jobs:
+        return best_by_arm
+    sign = -1.0 if run.metric.higher_is_better is False else 1.0
+    merits = {}
+    for trial in candidates:
+        missed = np.isinf(trial.times)
+        if len(missed) == trial.seeds and missed.any() and np.isfinite(trial.scores[missed]).all():
+            merits[trial] = (-missed.sum(), sign * trial.scores[missed].mean())
+    for trial in sorted(merits, key=merits.__getitem__, reverse=True):
+        best_by_arm.setdefault(trial.arm, trial)
+    return best_by_arm
+
+
+def _explain_failed_tuning(run: Run, failed: Sequence[Trial], scenario: str) -> str:
+    """Return the error message for the arms of the ``failed`` trials, none of which has a result."""
+    where = ", ".join(sorted({trial.arm for trial in failed})) + (f" with {scenario}" if scenario else "")
+    if all(trial.nan_reason == "undefined" for trial in failed):
+        return (
+            f"{where}: {run.metric.name} is undefined with every value that was tried, although the models "
+            "did not diverge; use another metric, or more validation samples (data.validation)"
+        )
+    return (
+        f"{where}: the models diverged with every value that was tried; sweep other values, such as a "
+        "smaller train.lr"
     )
 
 
@@ -560,29 +608,53 @@ class Section(NamedTuple):
 
 def build_sweep_section(run: Run) -> Section | None:
     """Return the report's section on the sweep or tuning of ``run``, or None if nothing was swept."""
-    sweep_run = find_sweep_run(run)
-    if sweep_run is None:
+    if find_sweep_run(run) is not run:
+        return build_tuning_section(run)
+    text = f"For each combination of values, the table shows the {_describe_criterion(run)}. "
+    if run.stopped_jobs:
+        text += "Jobs were stopped at the target, so their final results cannot be compared. "
+    warnings = describe_boundary_optima(run) + describe_unequal_grids(run.resolved)
+    table = build_sweep_table(run)
+    return Section(False, text + _explain_highlights(run), warnings, table, _build_slowdown_section(run))
+
+
+def build_tuning_section(run: Run) -> Section | None:
+    """Return the report's section on the tuning that preceded ``run``, or None if there was none."""
+    tuning = find_tuning_run(run)
+    if tuning is None:
         return None
-    metric, seeds = sweep_run.metric.title, ", ".join(str(seed) for seed in sweep_run.resolved["seeds"])
-    criterion = f"final {metric}, averaged over the nodes and over seeds {seeds}"
-    if sweep_run.stopped_jobs and sweep_run.target is not None:
-        criterion = (
-            f"time in seconds to the target {metric} of "
-            f"{format_metric_value(sweep_run, sweep_run.target)}, averaged over seeds {seeds}. Jobs were "
-            "stopped at the target, so their final results cannot be compared"
-        )
-    warnings = describe_boundary_optima(sweep_run) + describe_unequal_grids(sweep_run.resolved)
-    if sweep_run is run:
-        text = f"For each combination of values, the table shows the {criterion}. {_explain_highlights(run)}"
-        return Section(False, text, warnings, build_sweep_table(run), _build_slowdown_section(run))
-    run_seeds = ", ".join(str(seed) for seed in run.resolved["seeds"])
-    chosen = "; ".join(
-        f"{arm} with {format_assignments(trial.values)}"
-        for arm, trial in find_best_trials(sweep_run, list_trials(sweep_run)).items()
-    )
+    if is_tuned_per_scenario(run):
+        choices = "The table shows the values that were chosen for each scenario."
+        table = _build_choice_table(run, tuning)
+    else:
+        trials = _choose_trials(tuning, list_trials(tuning)).values()
+        chosen = "; ".join(f"{trial.arm} with {format_assignments(trial.values)}" for trial in trials)
+        choices = f"The chosen values are: {chosen}."
+        table = build_sweep_table(tuning)
+    seeds = ", ".join(map(str, run.resolved["seeds"]))
     text = (
-        f"The hyperparameters of each arm were chosen on the validation split, by the best {criterion}. The "
-        f"chosen values are: {chosen}. The rest of this report uses these values, "
-        f"separate seeds ({run_seeds}) and the test split."
+        "The hyperparameters of each arm were chosen on the validation split, by the best "
+        f"{_describe_criterion(tuning)}. {choices} The rest of this report uses these values, separate seeds "
+        f"({seeds}) and the test split."
     )
-    return Section(True, text, warnings, build_sweep_table(sweep_run))
+    warnings = describe_boundary_optima(tuning) + describe_unequal_grids(tuning.resolved)
+    return Section(True, text, warnings, table)
+
+
+def _describe_criterion(run: Run) -> str:
+    """Return the name of the result by which the values of the sweep in ``run`` are compared."""
+    seeds = ", ".join(map(str, run.resolved["seeds"]))
+    if run.stopped_jobs and run.target is not None:
+        target = format_metric_value(run, run.target)
+        return f"time in seconds to the target {run.metric.title} of {target}, averaged over seeds {seeds}"
+    return f"final {run.metric.title}, averaged over the nodes and over seeds {seeds}"
+
+
+def _build_choice_table(run: Run, tuning: Run) -> Table:
+    """Return the table of the hyperparameters that ``tuning`` chose for each arm and scenario of ``run``."""
+    with_all_entries = {**run.resolved, "sweep": tuning.resolved["sweep"]}
+    cells = {}
+    for trial in list_trials(run):
+        chosen = replace(trial, values=read_swept_values(with_all_entries, trial.name))
+        cells[trial] = Cell(format_assignments(chosen.hyperparameters) or DASH)
+    return _arrange_cells(run, cells)

@@ -16,7 +16,7 @@ from decentral.errors import ConfigError, format_problem
 from decentral.results.metrics import find_metric_columns
 from decentral.results.read import Metric, Run, hide_diverged, mark_undefined
 from decentral.results.scenarios import map_base_arms
-from decentral.results.sweeps import find_sweep_run
+from decentral.results.sweeps import find_tuning_run
 
 _PARTIAL_SWEEP = "Some swept values are left out, so the results are optimistic if the best ones were kept."
 
@@ -40,8 +40,9 @@ class View:
         for arm in (*self.arms, *self.names, *self.colors):
             if arm not in known:
                 raise ConfigError(format_problem("arm", arm, "is unknown", f"use one of {', '.join(known)}"))
-        tuning = find_sweep_run(run)
-        if tuning is not None and tuning is not run:  # The tuning keeps the metric by which it has chosen.
+        if (
+            tuning := find_tuning_run(run)
+        ) is not None:  # The tuning keeps the metric by which it has chosen.
             run = replace(run, tuning=_select_arms(tuning, self))
         if self.metric is not None or self.higher_is_better is not None:
             run = _select_metric(run, self.metric or run.metric.name, self.higher_is_better)

@@ -503,12 +503,10 @@ def _build_draft(document: Table, changes: list[Override], problems: list[str], 
     """
     global_overrides = [_flatten_sweep(change.table) for change in changes if change.arm is None]
     top = document = _flatten_sweep(document)
-    for table in global_overrides:
+    for index, table in enumerate(global_overrides):
         top = merge_tables(top, table)
-        if isinstance(top.get("sweep"), dict):  # overriding a key for all arms removes it from the sweep
-            top["sweep"] = {
-                line: each for line, each in top["sweep"].items() if _look_up(table, line) is None
-            }
+        if isinstance(top.get("sweep"), dict):
+            top["sweep"], global_overrides[index] = _narrow_sweep(top["sweep"], table)
     header, header_problems = validate_table(
         Header, {key: top[key] for key in Header.model_fields if key in top}
     )
@@ -616,6 +614,35 @@ def _flatten_sweep(table: Table) -> Table:
 
     sweep = table.get("sweep")
     return {**table, "sweep": dict(flatten(sweep))} if isinstance(sweep, Mapping) else table
+
+
+def _narrow_sweep(sweep: Table, override: Table) -> tuple[Table, Table]:
+    """Return ``sweep`` without the values that ``override`` rules out, and the completed override.
+
+    A single key leaves the sweep. Keys that vary together keep the combinations that agree with ``override``.
+    If only one combination is left, its values are added to the override.
+    """
+    narrowed = {}
+    for line, rows in sweep.items():
+        keys = split_sweep_keys(line)
+        fixed = [_look_up(override, key) for key in keys]
+        if all(value is None for value in fixed):
+            narrowed[line] = rows
+        elif len(keys) > 1:
+            kept = [row for row in rows if _agrees(row, fixed)] if isinstance(rows, list) else []
+            if len(kept) == 1:
+                for key, value in zip(keys, kept[0], strict=True):
+                    override = merge_tables(override, nest_value(key.split("."), value))
+            else:  # Without any combination, the later checks report the conflict.
+                narrowed[line] = kept or rows
+    return narrowed, override
+
+
+def _agrees(row: Any, fixed: Sequence[Any]) -> bool:
+    """Return whether the swept combination ``row`` has each of the ``fixed`` values that is not None."""
+    if not isinstance(row, list) or len(row) != len(fixed):
+        return False
+    return all(wanted in (None, value) for value, wanted in zip(row, fixed, strict=True))
 
 
 def _resolve_arm_sweep(

@@ -944,9 +944,15 @@ class TuneSettings(Settings):
     Args:
         seeds: random seeds of the jobs that search for the best hyperparameters. The final jobs, which run
             with the best values, use the top-level key `seeds` instead.
+        per_scenario: whether to choose the hyperparameters separately for each scenario of the sweep, such as
+            each bandwidth. The final jobs then run in all scenarios.
+        criterion: what makes values the best. `final_metric` is the metric at the end of a job. With
+            `time_to_target`, the tuning jobs stop at `target`, and the shortest time decides.
     """
 
     seeds: SeedList = (101, 102, 103)
+    per_scenario: bool = False
+    criterion: Literal["final_metric", "time_to_target"] = "final_metric"
 
 
 class Variant(Settings):

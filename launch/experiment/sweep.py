@@ -23,6 +23,7 @@ from decentral.launch.experiment.document import find_duplicate_names, merge_tab
 from decentral.launch.experiment.limits import check_job_count
 from decentral.launch.experiment.schema import (
     COMPONENT_KEYS,
+    MAX_NAME_LENGTH,
     PER_NODE_KEYS,
     Arm,
     Component,
@@ -34,7 +35,7 @@ from decentral.launch.experiment.schema import (
     split_sweep_keys,
     to_hashable,
 )
-from decentral.results.scenarios import SERVER_LINK_KEYS, is_scenario
+from decentral.results.scenarios import is_scenario
 
 _MAX_LIST_IN_NAME = 30
 """The most characters that a list with a value per node may take in the name of an arm."""
@@ -153,16 +154,38 @@ def tuning_experiment(experiment: Experiment) -> Experiment:
 
     The search has one arm per candidate combination of swept values. An original arm with only one candidate
     is left out, because there is nothing to choose. The candidates are evaluated on the validation split,
-    with the seeds from the experiment file's ``[tune]`` table.
+    with the seeds from the experiment file's ``[tune]`` table. They stop at the target if the time to the
+    target decides, and otherwise run to their end.
     """
     assert experiment.tune is not None
-    counts = Counter(variant.arm for variant in experiment.variants.values())
-    arms = tuple(
-        arm.model_copy(update={"evaluate": arm.evaluate.model_copy(update={"split": "validation"})})
-        for arm in experiment.arms
-        if counts[experiment.variants[arm.name].arm] > 1
-    )
+    final_names = name_tuned_arms(experiment)
+    counts = Counter(final_names.values())
+    stops = experiment.tune.criterion == "time_to_target"
+
+    def make_candidate(arm: Arm) -> Arm:
+        evaluate = arm.evaluate.model_copy(update={"split": "validation"})
+        run = arm.run.model_copy(update={"stop_at_target": stops})
+        return arm.model_copy(update={"evaluate": evaluate, "run": run})
+
+    arms = tuple(make_candidate(arm) for arm in experiment.arms if counts[final_names[arm.name]] > 1)
     return experiment.model_copy(update={"arms": arms, "seeds": experiment.tune.seeds, "tune": None})
+
+
+def select_kept_scenarios(experiment: Experiment) -> dict[str, Any]:
+    """Return the entries of the sweep whose values all run after the tuning (``tune.per_scenario``)."""
+    if experiment.tune is None or not experiment.tune.per_scenario:
+        return {}
+    return {line: values for line, values in experiment.sweep.items() if is_scenario(line)}
+
+
+def name_tuned_arms(experiment: Experiment) -> dict[str, str]:
+    """Return the name that each variant gets if the tuning chooses it. Variants with one name are rivals."""
+    kept_keys = {key for line in select_kept_scenarios(experiment) for key in split_sweep_keys(line)}
+    names = {}
+    for name, variant in experiment.variants.items():
+        scenario = {key: value for key, value in variant.values.items() if key in kept_keys}
+        names[name] = _variant_name(variant.arm, scenario, experiment.sweep)
+    return names
 
 
 def tuned_scenario_notes(experiment: Experiment) -> list[str]:
@@ -172,11 +195,9 @@ def tuned_scenario_notes(experiment: Experiment) -> list[str]:
     This is only a warning because the first release of decentral allowed it.
     """
     lines = [line for line in experiment.sweep if is_scenario(line)]
-    if not lines:
+    if not lines or select_kept_scenarios(experiment):
         return []
-    keys = [key for line in lines for key in split_sweep_keys(line)]
-    values = " ".join(f"--set {'arm.NAME.' if key in SERVER_LINK_KEYS else ''}{key}=VALUE" for key in keys)
-    advice = f"run the experiment once per scenario with {values}"
+    advice = "set tune.per_scenario = true"
     if len(lines) == len(experiment.sweep):
         advice = "remove [tune], because the sweep has no hyperparameters to tune"
     return [
@@ -271,6 +292,12 @@ def _find_tuning_problems(draft: Draft) -> Iterator[str]:
         expectation = f"seeds {', '.join(map(str, shared_seeds))} are also seeds of the experiment"
         advice = "tune with different seeds, such as 101, 102, 103"
         yield format_problem("tune.seeds", draft.tune.seeds, expectation, advice)
+    if draft.tune.per_scenario and all(map(is_scenario, draft.sweep)):
+        advice = 'remove [tune], or sweep a hyperparameter such as "train.lr"'
+        yield format_problem("tune.per_scenario", True, "the sweep has no hyperparameters to tune", advice)
+    if draft.tune.criterion == "time_to_target" and draft.target is None:
+        advice = "add for example target = 0.8 at the top of the file"
+        yield format_problem("tune.criterion", draft.tune.criterion, "the experiment has no target", advice)
     for line in draft.sweep:
         if any(key.startswith(("evaluate", "data.validation")) for key in split_sweep_keys(line)):
             expectation = (
@@ -300,10 +327,11 @@ def _variant_name(arm: str, values: Mapping[str, Any], sweep: Mapping[str, Any])
 
     A key is shortened to its last segment, unless another swept key ends in the same segment. A long list
     with a value per node is replaced by its position in the sweep, as in ``lr=list2``. So are nested
-    schedulers, as in ``schedule=SequentialLR2``.
+    schedulers, as in ``schedule=SequentialLR2``. If the name would be too long, it omits the keys.
     """
     suffix_counts = Counter(key.rpartition(".")[2] for line in sweep for key in split_sweep_keys(line))
     name_parts = [arm]
+    short_parts = [arm]
     for key, value in values.items():
         suffix = key.rpartition(".")[2]
         text = format_sweep_value(value)
@@ -312,7 +340,9 @@ def _variant_name(arm: str, values: Mapping[str, Any], sweep: Mapping[str, Any])
         elif isinstance(value, Mapping) and "schedulers" in value:
             text = f"{value.get('name', 'table')}{_swept_values(sweep, key).index(value) + 1}"
         name_parts.append(f"{suffix if suffix_counts[suffix] == 1 else key}={text}")
-    return " ".join(name_parts)
+        short_parts.append(text)
+    name = " ".join(name_parts)
+    return name if len(name) <= MAX_NAME_LENGTH else " ".join(short_parts)
 
 
 def _swept_values(sweep: Mapping[str, Any], key: str) -> list[Any]:

@@ -180,6 +180,7 @@ def _compose_job(arm: Arm, seed: int, cache: SharedCache | None) -> JobSpec:
             "algorithm": arm.algorithm.name,
             "nodes": arm.nodes,
             "d": model.parameters,
+            "model_bytes": model.model_bytes,
             "metric": model.metric.name,
             "higher_is_better": model.metric.higher_is_better,
         },

@@ -186,9 +186,8 @@ def _format_count(count: int, noun: str) -> str:
 
 def describe_processes(study: Study, executor: str) -> str:
     """Describe how many jobs an experiment has, how many processes each job needs, and where nodes train."""
-    experiment = study.experiment
     if study.tuning is not None:
-        chosen = study.with_best_variants({each.arm: name for name, each in experiment.variants.items()})
+        chosen = study.with_best_variants({})
         return (
             f"first, tuning on the validation split: {describe_processes(study.tuning, executor)}\n"
             f"then, with the chosen values, on the test split: {describe_processes(chosen, executor)}"

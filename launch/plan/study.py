@@ -16,7 +16,12 @@ from decentral.launch.experiment.document import InvalidDraft, Table, read_exper
 from decentral.launch.experiment.robust_rules import check_model_counts
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment, split_sweep_keys
-from decentral.launch.experiment.sweep import expand_draft, tuning_experiment
+from decentral.launch.experiment.sweep import (
+    expand_draft,
+    name_tuned_arms,
+    select_kept_scenarios,
+    tuning_experiment,
+)
 from decentral.launch.experiment.traffic import SAMPLED_NODES
 from decentral.launch.plan.compose import SharedCache, compose_job
 from decentral.launch.plan.early_stop import find_stop_problems, with_stop_target, without_stopping
@@ -130,20 +135,29 @@ class Study:
         """Return the experiment and jobs to run after tuning, with the best hyperparameters for each arm.
 
         Tuning tries several variants of each arm. For example, ``DivShare lr=0.05`` is a variant of the arm
-        ``DivShare``. The result keeps only the best variant of each arm, and gives it the arm's name.
+        ``DivShare``. The result keeps only the best variant of each arm, and gives it the arm's name. With
+        ``tune.per_scenario``, it keeps one variant per scenario, and is a sweep over these scenarios.
 
         Args:
-            best_variants: maps the name of each arm to the name of its best variant. An arm with a single
-                variant needs no entry.
+            best_variants: its values are the names of the best variants. An arm without an entry keeps its
+                first variant.
         """
-        variants = self.experiment.variants.items()
-        selected = {name: each for name, each in variants if best_variants.get(each.arm, name) == name}
+        experiment = self.experiment
+        final_names = name_tuned_arms(experiment)
+        best = {final_names[name]: name for name in best_variants.values()}
+        for name, final_name in final_names.items():
+            best.setdefault(final_name, name)
+        selected = {name: final_name for name, final_name in final_names.items() if best[final_name] == name}
         jobs = tuple(
-            job.with_arm_name(selected[job.arm.name].arm) for job in self.jobs if job.arm.name in selected
+            job.with_arm_name(selected[job.arm.name]) for job in self.jobs if job.arm.name in selected
         )
-        arms = tuple({job.arm.name: job.arm for job in jobs}.values())
-        changes = {"arms": arms, "variants": {each.arm: each for each in selected.values()}, "tune": None}
-        return Study(self.experiment.model_copy(update=changes), jobs)
+        changes = {
+            "arms": tuple({job.arm.name: job.arm for job in jobs}.values()),
+            "variants": {final_name: experiment.variants[name] for name, final_name in selected.items()},
+            "sweep": select_kept_scenarios(experiment) or experiment.sweep,
+            "tune": None,
+        }
+        return Study(experiment.model_copy(update=changes), jobs)
 
 
 def load_study_file(
@@ -232,8 +246,8 @@ def build_study(experiment: Experiment) -> Study:
     with translate_user_errors(experiment.arms):  # The tuning must use the compute times of the final jobs.
         experiment = share_compute_times(experiment, cache)
     tuning_study = None
-    if experiment.tune is not None:  # Tuning compares final metrics, so its jobs must run to their end.
-        tuning_study = build_study(without_stopping(tuning_experiment(experiment)))
+    if experiment.tune is not None:
+        tuning_study = build_study(tuning_experiment(experiment))
     with translate_user_errors(experiment.arms):
         check_arms(experiment.arms, lambda arm: _add_arm_jobs(arm, experiment, cache, all_jobs))
     jobs = _align_evaluations(all_jobs)

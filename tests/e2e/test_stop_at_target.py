@@ -72,6 +72,13 @@ def test_predictions_and_tuning_jobs_run_to_their_end(tmp_path: Path) -> None:
     assert {job.world.stop_target for job in best.jobs} == {TARGET}
 
 
+def test_tuning_jobs_stop_if_the_time_to_the_target_decides(tmp_path: Path) -> None:
+    overrides = ("data.validation=0.1", "run.stop_at_target=false", "tune.criterion=time_to_target")
+    study = load(tmp_path, *overrides)
+    assert {job.world.stop_target for job in study.tuning.jobs} == {TARGET}
+    assert {job.world.stop_target for job in study.jobs} == {None}
+
+
 def test_target_affects_the_reuse_of_only_those_jobs_that_stop(tmp_path: Path) -> None:
     def identify(target: float, stop: str) -> str | None:
         spec = load(tmp_path, f"target={target}", f"run.stop_at_target={stop}").jobs[0]

@@ -27,11 +27,13 @@ from decentral.results.headline import build_headline
 from decentral.results.notebook import Results
 from decentral.results.quantities import DASH
 from decentral.results.read import read_run
+from decentral.results.report import render_report
 from decentral.results.scenarios import is_scenario
 from decentral.results.style import PALETTE, assign_run_styles
 from decentral.results.sweeps import (
     Trial,
     build_sweep_section,
+    build_tuning_section,
     describe_boundary_optima,
     format_assignment,
     format_slowdown,
@@ -69,6 +71,10 @@ algorithm = { name = "divshare", recipients = 2 }
 [tune]
 seeds = [11, 12]
 """
+PER_SCENARIO = (
+    EXPERIMENT.replace("[sweep]", '[sweep]\n"data.noise" = [0.0, 1000.0]')
+    + "[tune]\nseeds = [11]\nper_scenario = true\n"
+)
 
 
 def run_cli(folder: Path, text: str, *options: str, out: str = "runs") -> tuple[Path, str]:
@@ -155,6 +161,26 @@ def test_override_replaces_the_swept_values(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
+    ("override", "expected"),
+    [("train.lr=0.1", [(0.1, 2), (0.1, 4)]), ("train.batch=8", [(0.2, 8)])],
+)
+def test_override_selects_among_keys_that_vary_together(
+    tmp_path: Path, override: str, expected: list
+) -> None:
+    text = EXPERIMENT.replace(LR_SWEEP, '"train.lr, train.batch" = [[0.1, 2], [0.1, 4], [0.2, 8]]')
+    arms = write_and_load_experiment(tmp_path, text, override).arms
+    assert [(arm.train.lr, arm.train.batch) for arm in arms] == expected * 2
+    with pytest.raises(ConfigError, match="not among the values"):
+        write_and_load_experiment(tmp_path, text, "train.batch=3")
+
+
+def test_generated_name_omits_the_keys_if_it_would_be_too_long(tmp_path: Path) -> None:
+    name = "M" * 72
+    arms = write_and_load_experiment(tmp_path, EXPERIMENT.replace('"Mosaic"', f'"{name}"')).arms
+    assert [arm.name for arm in arms[:2]] == [f"{name} 0.001", f"{name} lr=0.05"]
+
+
+@pytest.mark.parametrize(
     ("override", "message"),
     [
         ("sweep.train.lrr=[1, 2]", "train.lrr = 1: is not a known key; did you mean train.lr?"),
@@ -172,6 +198,7 @@ def test_override_replaces_the_swept_values(tmp_path: Path) -> None:
         ("evaluate.split=validation", "must use the test split; remove this key"),
         ("tune.seeds=[2, 3]", "seeds 2 are also seeds of the experiment; "),
         ("train.lr=0.1", "values to choose from; "),
+        ("tune.criterion=time_to_target", "the experiment has no target; "),
     ],
 )
 def test_invalid_sweep_is_rejected(tmp_path: Path, override: str, message: str) -> None:
@@ -303,7 +330,7 @@ def test_tuning_a_scenario_key_gives_a_note(tmp_path: Path) -> None:
     run_folder, output = run_cli(tmp_path, text)
     note = "[tune] also chooses nodes, "
     assert output.index(note) < output.index("chosen on the validation split")
-    assert "run the experiment once per scenario with --set nodes=VALUE" in " ".join(output.split())
+    assert "set tune.per_scenario = true" in " ".join(output.split())
     manifest = json.loads((run_folder / "manifest.json").read_text(encoding="utf-8"))
     assert any(recorded_note.startswith(note) for recorded_note in manifest["notes"])
     checked = CliRunner().invoke(app, ["validate", str(tmp_path / "tried.toml")])
@@ -387,11 +414,37 @@ def test_changed_custom_code_or_data_prevents_reuse(tmp_path: Path, monkeypatch:
     assert reused_arms() == {"Mosaic"}
 
 
+@pytest.mark.slow
+def test_each_scenario_gets_its_own_hyperparameters(tmp_path: Path) -> None:
+    """Large steps approach the optimum faster, but with very noisy gradients they lead away from it."""
+    run_folder, output = run_cli(tmp_path, PER_SCENARIO)
+    resolved = json.loads((run_folder / "resolved.json").read_text(encoding="utf-8"))
+    assert {arm["name"]: arm["train"]["lr"] for arm in resolved["arms"]} == {
+        f"{arm} noise={noise}": lr
+        for arm in ("Mosaic", "D-PSGD")
+        for noise, lr in ((0.0, 0.05), (1000.0, 0.001))
+    }
+    assert {seed for _, seed in read_jobs(run_folder)} == {1, 2}
+    assert "also chooses" not in output
+    run = read_run(run_folder)
+    assert build_sweep_section(run).table.headings == ["arm", "data.noise = 0.0", "data.noise = 1000.0"]
+    chosen = [[cell.text for cell in row] for row in build_tuning_section(run).table.rows]
+    assert chosen == [[arm, "train.lr = 0.05", "train.lr = 0.001"] for arm in ("Mosaic", "D-PSGD")]
+    assert "chosen for each scenario" in render_report(run, [])
+    assert "also chose" not in Results(run).table("markdown")
+
+
+def test_tuning_per_scenario_needs_a_hyperparameter(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="no hyperparameters to tune"):
+        write_and_load_experiment(tmp_path, PER_SCENARIO, "train.lr=0.1")
+
+
 @pytest.mark.exhaustive
-def test_killed_tuning_can_be_resumed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("text", [EXPERIMENT + TUNE, PER_SCENARIO], ids=["overall", "per scenario"])
+def test_killed_tuning_can_be_resumed(tmp_path: Path, text: str) -> None:
     """The launcher is killed during tuning. The resumed run gives the models of an uninterrupted run."""
-    uninterrupted, _ = run_cli(tmp_path, EXPERIMENT + TUNE, out="whole")
-    (tmp_path / "tried.toml").write_text(EXPERIMENT + TUNE, encoding="utf-8")
+    uninterrupted, _ = run_cli(tmp_path, text, out="whole")
+    (tmp_path / "tried.toml").write_text(text, encoding="utf-8")
     command = [sys.executable, "-m", "decentral"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     options = ["--out", "runs", "--executor", "inline", "--no-report"]

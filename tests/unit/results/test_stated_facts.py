@@ -182,6 +182,25 @@ def test_assumptions_cover_only_the_arms_with_an_emulated_network(header, networ
 
 
 @pytest.mark.parametrize(
+    ("header", "model_bytes", "clock", "expected"),
+    [
+        ({}, 250_000, "virtual", "takes 10 to 30 ms, and sending one whole model takes 100 to 500 ms."),
+        ({"contention": "both"}, 250_000, "virtual", "whole model takes 0.25 to 2 s."),
+        ({"pair_bps": [2e6, 1e9]}, 250_000, "virtual", "whole model takes 0.1 to 1 s."),
+        ({}, 0, "virtual", "the overhead of TCP."),
+        ({}, 250_000, "wall", "the overhead of TCP."),
+    ],
+)
+def test_assumptions_state_the_training_time_beside_the_transfer_time(header, model_bytes, clock, expected):
+    """The model has 2 Mbit."""
+    headers = {("a", 1): {"contention": "uplink", "compute_s": [0.01, 0.03], **header}}
+    uplinks = make_table("uplink", "node rate_bps downlink_bps", (0, 20e6, 8e6), (1, 4e6, 1e6))
+    network = make_network(headers=headers, uplinks=uplinks)
+    run = make_run(make_job(model_bytes=model_bytes), network=network, manifest={"clock": clock})
+    assert assumptions.describe_network_assumptions(run).endswith(expected)
+
+
+@pytest.mark.parametrize(
     ("period", "expected"),
     [
         (
@@ -287,6 +306,6 @@ def test_conditions_come_from_the_lowest_seed_with_the_most_started_arms():
 @pytest.mark.parametrize(("time_s", "subject"), [(1, "The candidates of the tuning"), (2, "The arms")])
 def test_unequal_tuning_is_reported_unless_the_run_has_the_same_difference(time_s, subject, monkeypatch):
     tuning = make_timed_run({("a", 1): 1, ("b", 1): 3})
-    monkeypatch.setattr(fairness, "find_sweep_run", lambda run: tuning)
+    monkeypatch.setattr(fairness, "find_tuning_run", lambda run: tuning)
     (warning,) = fairness.describe_unequal_conditions(make_timed_run({("a", 1): 1, ("b", 1): time_s}))
     assert warning.startswith(f"{subject} differ in processor speed")

@@ -174,6 +174,24 @@ def test_tuning_fails_if_an_arm_has_no_result_with_any_value(make_sweep, reason,
         sweeps.select_hyperparameters(make_sweep(RATES, *variants, nan_reason=reason))
 
 
+def test_tuning_by_time_prefers_fewer_missed_seeds_and_then_the_final_metric(make_sweep, monkeypatch):
+    results = {  # the time and the final metric of each seed
+        ("reaches", 1): [(9, NAN), (9, NAN), (9, NAN)],
+        ("reaches", 2): [(1, NAN), (1, NAN), (np.inf, 0.4)],
+        ("misses once", 1): [(np.inf, 0.4), (np.inf, 0.4), (1, NAN)],
+        ("misses once", 2): [(np.inf, 0.1), (5, NAN), (5, NAN)],
+        ("misses", 1): [(np.inf, NAN), (1, NAN), (1, NAN)],  # diverged
+        ("misses", 2): [(np.inf, 0.2)] * 3,
+        ("misses", 3): [(np.inf, 0.3)] * 3,
+    }
+    variants = [(arm, [lr], [time for time, _ in seeds]) for (arm, lr), seeds in results.items()]
+    run = make_sweep({"train.lr": [1, 2, 3]}, *variants, stopped=True)
+    pairs = zip(sweeps.list_trials(run), results.values(), strict=True)
+    trials = [replace(trial, scores=np.array(seeds)[:, 1]) for trial, seeds in pairs]
+    monkeypatch.setattr(sweeps, "list_trials", lambda run: trials)
+    assert sweeps.select_hyperparameters(run).arms == {"reaches": "a", "misses once": "d", "misses": "g"}
+
+
 def test_panels_compare_arms_or_else_the_first_swept_setting(make_sweep):
     run = make_sweep(SIZES, ("x", [4], []), ("x", [8], []), ("y", [None], []))
     assert sweeps.build_panels(run) == [

@@ -70,5 +70,5 @@ def test_tuning_the_link_of_a_server_gives_a_note(tmp_path: Path) -> None:
     study = build(tmp_path, '"algorithm.server_upload_mbps" = [60, 6000]\n"train.lr" = [0.1, 0.2]' + TUNE)
     (note,) = tuned_scenario_notes(study.experiment)
     assert note.startswith("[tune] also chooses algorithm.server_upload_mbps, which describes a scenario")
-    assert note.endswith("--set arm.NAME.algorithm.server_upload_mbps=VALUE")
+    assert note.endswith("set tune.per_scenario = true")
     assert not is_scenario("algorithm.server_lr")

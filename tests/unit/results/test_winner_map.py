@@ -1,0 +1,104 @@
+"""The map of the fastest arm in a sweep over two keys."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import product
+from statistics import geometric_mean
+
+import pytest
+
+from decentral.results.headline import build_headline
+from decentral.results.winner_map import Outcome, compare_in_cell, plot_winner_map
+from tests.support.hand_made_runs import ARM_NAMES, make_curve_run, make_network, make_table
+
+TIMES = "\N{MULTIPLICATION SIGN}"
+ROUNDS = 30
+NEVER = (None, None, None)
+SWEEP = {"network.straggler_factor": [1, 5], "network.fast_mbps": [8, 32]}
+CELLS = [dict(zip(SWEEP, values, strict=True)) for values in product(*SWEEP.values())]
+FIRST_ARM = [(10, 10, 11), (10, 14, 12), NEVER, (5, 5, None)]
+SECOND_ARM = [(20, 21, 20), (13, 11, 13), (10, 10, 10), NEVER]
+
+
+def make_sweep(variants, sweep=SWEEP):
+    """Return a sweep from (arm, swept values, the second in which each seed reaches the target)."""
+    resolved = {"sweep": sweep, "variants": {}, "arms": [], "seeds": [1, 2, 3], "target": 0.5}
+    curves = {}
+    for name, (arm, values, seconds) in zip(ARM_NAMES, variants, strict=False):
+        resolved["variants"][name] = {"arm": arm, "values": values}
+        resolved["arms"].append({"name": name, "algorithm": {"name": arm}})
+        curves[name] = [[0.7 if each and t >= each else 0.2 for t in range(ROUNDS + 1)] for each in seconds]
+    return make_curve_run(curves, resolved=resolved)
+
+
+@pytest.fixture(scope="module")
+def run():
+    first = [("One", cell, seconds) for cell, seconds in zip(CELLS, FIRST_ARM, strict=True)]
+    second = [("$Two$", cell, seconds) for cell, seconds in zip(CELLS, SECOND_ARM, strict=True)]
+    return make_sweep(first + second)
+
+
+def test_each_cell_has_a_winner_with_its_lead_or_says_why_not(run):
+    ends = [(slow - 1) / fast for fast, slow in zip(FIRST_ARM[0], SECOND_ARM[0], strict=True)]
+    ends += [slow / (fast - 1) for fast, slow in zip(FIRST_ARM[0], SECOND_ARM[0], strict=True)]
+    assert [compare_in_cell(run, cell) for cell in CELLS] == [
+        Outcome(("One",), f"{geometric_mean(ends):.2f}{TIMES}"),
+        Outcome(("One", "$Two$"), "tie"),
+        Outcome(("$Two$",), f"≥ 3.00{TIMES}"),
+        Outcome((), "not reached"),
+    ]
+
+
+def test_figure_puts_each_outcome_at_its_values_and_states_the_ratio(run):
+    jobs = tuple(replace(job, model_bytes=250_000) for job in run.jobs)
+    mbps = {
+        name: variant["values"]["network.fast_mbps"] for name, variant in run.resolved["variants"].items()
+    }
+    headers = {(job.arm, job.seed): {"contention": "uplink", "compute_s": [1, 1]} for job in jobs}
+    rows = [(job.arm, job.seed, 1e6 * mbps[job.arm] / factor) for job in jobs for factor in (1, 5)]
+    network = make_network(headers=headers, uplinks=make_table("uplink", "arm seed rate_bps", *rows))
+    (axes,) = plot_winner_map(replace(run, jobs=jobs, network=network)).axes
+    assert {text.get_position(): text.get_text().partition("\n")[0] for text in axes.texts} == {
+        (0, 0): "One",
+        (1, 0): "tie:",
+        (0, 1): r"\$Two\$",
+        (1, 1): "not reached",
+    }
+    # A model has 2 Mbit, so it takes a quarter of a second at 8 Mbit/s.
+    assert [label.get_text() for label in axes.get_xticklabels()] == ["8\nratio 4", "32\nratio 16"]
+    assert [label.get_text() for label in axes.get_yticklabels()] == ["1", "5"]
+
+
+def test_lead_is_over_the_closest_other_arm_with_its_best_hyperparameters():
+    rates = [{"train.lr": 1}, {"train.lr": 2}]
+    variants = [("One", rates[0], (6, 6, 6)), ("One", rates[1], (5, 5, 5)), ("Three", {}, NEVER)]
+    variants += [("Two", rates[0], (25, 25, 25)), ("Two", rates[1], (16, 16, 16))]
+    outcome = compare_in_cell(make_sweep(variants, {"train.lr": [1, 2]}), {})
+    assert outcome == Outcome(("One",), f"{geometric_mean([15 / 5, 16 / 4]):.2f}{TIMES}")
+
+
+def test_lead_with_two_seeds_is_marked_as_not_tested():
+    run = make_sweep([("One", CELLS[0], (10, 10)), ("Two", CELLS[0], NEVER[:2]), ("Two", CELLS[1], (5, 5))])
+    assert compare_in_cell(run, CELLS[0]) == Outcome(("One",), f"≥ 3.00{TIMES}\n(not tested)")
+    assert compare_in_cell(run, CELLS[1]) == Outcome((), "no comparison")
+
+
+def test_cell_with_an_unfinished_job_is_unknown(run):
+    unfinished = replace(run, jobs=(replace(run.jobs[0], state="running"), *run.jobs[1:]))
+    assert compare_in_cell(unfinished, CELLS[0]) == Outcome((), "unknown")
+
+
+def test_map_needs_two_swept_keys_and_two_arms():
+    one_key = [(arm, cell, NEVER) for arm in ("One", "Two") for cell in CELLS[:2]]
+    assert plot_winner_map(make_sweep(one_key)) is None
+    assert plot_winner_map(make_sweep([("One", cell, NEVER) for cell in CELLS])) is None
+
+
+def test_headline_counts_the_wins_of_each_arm_in_many_scenarios(run, monkeypatch):
+    monkeypatch.setattr("decentral.results.headline.MAX_LISTED_SCENARIOS", 3)
+    stopped = replace(run, jobs=(replace(run.jobs[0], stopped_s=30.0), *run.jobs[1:]))
+    assert build_headline(stopped) == (
+        "The first arm to reach the target is One in 1 and $Two$ in 1 of the 4 scenarios. No arm is "
+        "significantly better than the others in the remaining 2."
+    )
