@@ -1,4 +1,4 @@
-"""Tests that the built-in experiments from papers run and produce the figures they are meant for."""
+"""Tests that the built-in experiments train, and produce the figures that they are meant for."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, DataError
 from decentral.launch.cli import app
-from decentral.launch.experiment.document import built_in_experiments, read_experiment
+from decentral.launch.experiment import registry
+from decentral.launch.experiment.document import Draft, built_in_experiments, read_experiment
 from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.compose import compose_job
 from decentral.results.figures import plots
-from decentral.results.metrics import aggregate_by_time
-from decentral.results.read import read_run
+from decentral.results.read import Run, read_run
 from decentral.results.sweeps import build_panels, build_sweep_section, find_sweep_run, list_trials
 from tests.support.tiers import mark_exhaustive
 
@@ -56,32 +56,78 @@ FIGURES = {
     },
 }
 """For each experiment, the report figures that correspond to the paper's figure."""
-PAPER_EXPERIMENTS = [name for name in built_in_experiments() if name.startswith(("divshare/", "mosaic/"))]
-IN_CI = ("divshare/fig3", "divshare/fig6a_digits", "mosaic/fig5")
+IN_CI = ("divshare/fig3", "divshare/fig6a_digits")
+ROUNDS = 2
+# The final evaluation uses a whole split, so the large tasks are evaluated on a few held-out samples.
+LARGE_TASK = {"train.local_steps": 2, "train.batch": 2, "evaluate.split": "validation"}
+CIFAR = LARGE_TASK | {"nodes": 10, "data.validation": 0.0002}
+REDUCTIONS: dict[str, dict[str, Any]] = {
+    "cifar10": CIFAR,
+    "cifar100": CIFAR,
+    "shakespeare": LARGE_TASK | {"nodes": 5, "data.validation": 0.001, "data.min_role_characters": 25_000},
+    "movielens": {"nodes": 10},
+    "pretrained_text": {"train.local_steps": 1, "data.test_rows": 2},
+}
+"""The overrides for each expensive task. The other tasks keep their nodes and local steps."""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", mark_exhaustive(PAPER_EXPERIMENTS, except_for=IN_CI, one_in=2))
-def test_paper_experiment_produces_its_figures(name: str, tmp_path: Path) -> None:
-    """Run two rounds of six steps on a small task, with the first two values of every swept key."""
-    small = read_experiment(Path(name), small=True)
-    overrides: dict[str, Any] = {
-        f"sweep.{json.dumps(line)}": values[:2] for line, values in small.sweep.items()
-    }
-    if small.arms[0].train.mode == "sgd":
-        overrides |= {"nodes": 32, "train.local_steps": 6, "run.max_rounds": 2, "run.test_after": 1}
-        # Non-IID partitions need class labels.
-        if any(line.startswith("data.partition") for line in small.sweep):
-            overrides |= {"data.name": "digits", "target": 0.001}
-        else:
-            overrides |= {"data.name": "quadratic", "data.d": 64, "data.partition": "iid", "target": 1000.0}
-            overrides |= {"evaluate.scope": "global"}
-    args = [word for key, value in overrides.items() for word in ("--set", f"{key}={json.dumps(value)}")]
-    command = ["run", name, "--scale", "small", "--seeds", "1", "--out", str(tmp_path)]
-    result = CliRunner().invoke(app, [*command, "--executor", "inline", "--no-report", *args])
-    assert result.exit_code == 0, result.output
-    run = read_run(next(tmp_path.iterdir()))
-    assert run.complete
+def reduce_recipe(recipe: Draft) -> dict[str, Any]:
+    """Return the overrides that make ``recipe`` cheap, but keep its dataset, its model and all its arms."""
+    first = recipe.arms[0]
+    overrides: dict[str, Any] = {"run.save_models": False}
+    if not any("run.max_rounds" in line for line in recipe.sweep):
+        overrides["run.max_rounds"] = ROUNDS
+    if first.run.test_every_s is None:
+        overrides["run.test_after"] = ROUNDS
+    if first.privacy is not None:
+        overrides["privacy.every"] = ROUNDS
+    if recipe.tune is not None:
+        overrides["tune.seeds"] = recipe.tune.seeds[:1]
+    if first.train.mode == "sgd":
+        overrides |= REDUCTIONS.get(first.data.name, {})
+    if first.data.settings.get("model") == "resnet18":
+        overrides |= {"nodes": 6, "train.local_steps": 1}
+    if recipe.target is not None:  # The figures of the time to the target need a target that is reached.
+        overrides["target"] = 1000.0 if first.data.name == "movielens" else 0.001
+
+    def scale_stragglers(count: int) -> int:
+        return count * overrides.get("nodes", first.nodes) // first.nodes
+
+    for arm, sweep, own_lines in zip(recipe.arms, recipe.sweeps, recipe.own_entries, strict=True):
+        prefix = f"arm.{json.dumps(arm.name)}."
+        for line, values in sweep.items():
+            ends = [values[0], values[-1]]
+            if line == "network.stragglers":
+                ends = [scale_stragglers(count) for count in ends]
+            overrides[f"{prefix if line in own_lines else ''}sweep.{json.dumps(line)}"] = ends
+        if "stragglers" in arm.network.settings and "network.stragglers" not in sweep:
+            overrides[f"{prefix}network.stragglers"] = scale_stragglers(arm.network.settings["stragglers"])
+        # AD-PSGD allows at most one exchange per local step.
+        if (steps := overrides.get("train.local_steps")) and "exchanges" in arm.algorithm.settings:
+            overrides[f"{prefix}algorithm.exchanges"] = min(steps, arm.algorithm.settings["exchanges"])
+    return overrides
+
+
+def check_training(run: Run) -> None:
+    """Check for every arm that all losses and metrics are finite, and that training has changed the models."""
+    for job in run.jobs:
+        rounds = run.rounds[run.rounds["arm"] == job.arm]
+        evaluations = run.evaluations[run.evaluations["arm"] == job.arm]
+        averages = run.averages[run.averages["arm"] == job.arm]
+        assert rounds["round"].max() >= ROUNDS, job.arm
+        assert np.isfinite(rounds["train_loss"]).all(), job.arm
+        assert np.isfinite(evaluations[["score", "test_loss"]]).all(axis=None), job.arm
+        assert np.isfinite(averages[["test_loss", "consensus"]]).all(axis=None), job.arm
+        # Averaging alone neither moves the averaged model nor separates equal models.
+        first = averages.iloc[0]
+        last = averages.iloc[-1]
+        moved = last["test_loss"] != pytest.approx(first["test_loss"], rel=1e-6)
+        separated = first["consensus"] == 0 and last["consensus"] > 1e-4
+        assert moved or separated, job.arm
+
+
+def check_figures(name: str, run: Run) -> None:
+    """Check that the report can draw the figures that correspond to the paper's."""
     draw_functions = {plot.name: plot.draw for plot in plots(run)}
     assert all(draw_functions[figure](run) is not None for figure in FIGURES[name])
     if name == "mosaic/fig3":  # The paper plots the squared distance.
@@ -93,14 +139,47 @@ def test_paper_experiment_produces_its_figures(name: str, tmp_path: Path) -> Non
         assert sweep_section is not None
         assert sweep_section.slower is not None
         assert {row[0].text for row in sweep_section.slower[1].rows} == {"Omega = 1"}
-    if "target" not in overrides:
-        return
-    curves = aggregate_by_time(run).groupby("arm", observed=True)["node_avg"]
-    if "compute.slow_factor" not in small.sweep:  # Slow nodes would finish later than the others.
-        assert list(curves.count()) == [3] * len(run.arms)
-    if find_sweep_run(run) is run:
+    if run.target is not None and find_sweep_run(run) is run:
         assert all(np.isfinite([trial.mean, *trial.times]).all() for trial in list_trials(run))
         assert {arm for panel in build_panels(run) for arm in panel.lines} == {*run.arms}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", mark_exhaustive(built_in_experiments(), except_for=IN_CI))
+def test_recipe_runs_with_its_own_data_and_model(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Run a few rounds with the first and the last value of every swept key."""
+    monkeypatch.setenv("DECENTRAL_OFFLINE", "1")
+    monkeypatch.chdir(tmp_path)
+    Path("phones.txt").write_text("of/churn 1 1402358400000 2 40000000 20000000\n", encoding="utf-8")
+    try:
+        recipe = read_experiment(Path(name), small=True)
+        scale = ["--scale", "small"]
+    except ConfigError:  # The experiment has no [small] table.
+        recipe = read_experiment(Path(name))
+        scale = []
+    first = recipe.arms[0]
+    trains = first.train.mode == "sgd"
+    try:
+        if trains:
+            registry.build("task", first.data).check()
+    except DataError as error:
+        pytest.skip(f"{first.data.name} is not available: {error}")
+
+    overrides = reduce_recipe(recipe)
+    args = [word for key, value in overrides.items() for word in ("--set", f"{key}={json.dumps(value)}")]
+    command = ["run", name, *scale, "--seeds", "1", "--out", "runs", "--executor", "inline", "--no-report"]
+    result = CliRunner().invoke(app, [*command, *args])
+    assert result.exit_code == 0, result.output
+    (folder,) = (tmp_path / "runs").iterdir()
+    run = read_run(folder)
+    assert run.complete
+    if trains:
+        check_training(run)
+    if name.startswith(("divshare/", "mosaic/")):
+        check_figures(name, run)
 
 
 # Churn needs an external trace.
@@ -132,6 +211,12 @@ def test_the_first_comment_gives_the_cost_and_the_right_number_of_jobs(name: str
             experiment = expand_draft(read_experiment(Path(name), small=small))
             if experiment.tune is None:  # Tuning adds jobs.
                 assert int(found[1]) == len(experiment.arms) * len(experiment.seeds)
+
+
+def test_no_recipe_claims_to_reproduce_a_paper() -> None:
+    """The papers leave settings open, so a recipe can only follow a figure and name its differences."""
+    texts = {name: path.read_text(encoding="utf-8") for name, path in built_in_experiments().items()}
+    assert [name for name, text in texts.items() if "reproduces" in text.lower()] == []
 
 
 def test_table_1_has_the_settings_of_the_paper() -> None:
