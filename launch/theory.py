@@ -150,7 +150,7 @@ def largest_eigenvalue(descent: Matrix, mixing: Sequence[Matrix], fragments: Seq
 def mosaic_eigenvalues(task: Quadratic, count: int, *, rounds: int) -> list[float]:
     """Simulate random rounds of Mosaic, and return how much each can scale the disagreement between models.
 
-    This reproduces Figure 2 of the Mosaic paper, with 50 nodes. Each factor comes from
+    This follows Figure 2 of the Mosaic paper, with 50 nodes. Each factor comes from
     ``largest_eigenvalue``. The paper specifies neither the loss nor the step size. The step size here is 1 /
     L, where L = 1 is the largest eigenvalue of the loss's Hessian.
 
