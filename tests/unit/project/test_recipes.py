@@ -30,6 +30,7 @@ FIGURES = {
         for name in ("fig1", "fig4", "fig7", "baselines_digits", "queue_digits", "authors_network")
     },
     **{f"divshare/{name}_movielens": ["score_time"] for name in ("fig4", "fig7")},
+    "divshare/fig4_movielens_long_rounds": ["score_time"],
     **{
         f"divshare/{name}": ["sweep", "sweep_time"]
         for name in (
@@ -74,7 +75,7 @@ REDUCTIONS: dict[str, dict[str, Any]] = {
 def reduce_recipe(recipe: Draft) -> dict[str, Any]:
     """Return the overrides that make ``recipe`` cheap, but keep its dataset, its model and all its arms."""
     first = recipe.arms[0]
-    overrides: dict[str, Any] = {"run.save_models": False}
+    overrides: dict[str, Any] = {"run.save_models": False, "run.stop_at_target": False}
     if not any("run.max_rounds" in line for line in recipe.sweep):
         overrides["run.max_rounds"] = ROUNDS
     if first.run.test_every_s is None:
@@ -89,27 +90,36 @@ def reduce_recipe(recipe: Draft) -> dict[str, Any]:
         overrides |= {"nodes": 6, "train.local_steps": 1}
     if recipe.target is not None:  # The figures of the time to the target need a target that is reached.
         overrides["target"] = 1000.0 if first.data.name == "movielens" else 0.001
+    return overrides | reduce_arms(recipe, overrides.get("nodes"), overrides.get("train.local_steps"))
+
+
+def reduce_arms(recipe: Draft, nodes: int | None, steps: int | None) -> dict[str, Any]:
+    """Return overrides that shorten the sweeps, and fit the arms to fewer ``nodes`` and local ``steps``."""
+    overrides: dict[str, Any] = {}
 
     def scale_stragglers(count: int) -> int:
-        return count * overrides.get("nodes", first.nodes) // first.nodes
+        return count * nodes // recipe.arms[0].nodes if nodes else count
 
     for arm, sweep, own_lines in zip(recipe.arms, recipe.sweeps, recipe.own_entries, strict=True):
         prefix = f"arm.{json.dumps(arm.name)}."
         for line, values in sweep.items():
-            ends = [values[0], values[-1]]
+            if recipe.tune is not None and line in ("network.fast_mbps", "network.straggler_factor"):
+                overrides[line] = values[-1]  # Tuning in every scenario would take minutes.
+                continue
+            kept = [values[0], values[-1]]
             if line == "network.stragglers":
-                ends = [scale_stragglers(count) for count in ends]
-            overrides[f"{prefix if line in own_lines else ''}sweep.{json.dumps(line)}"] = ends
+                kept = [scale_stragglers(count) for count in kept]
+            overrides[f"{prefix if line in own_lines else ''}sweep.{json.dumps(line)}"] = kept
         if "stragglers" in arm.network.settings and "network.stragglers" not in sweep:
             overrides[f"{prefix}network.stragglers"] = scale_stragglers(arm.network.settings["stragglers"])
         # AD-PSGD allows at most one exchange per local step.
-        if (steps := overrides.get("train.local_steps")) and "exchanges" in arm.algorithm.settings:
+        if steps and "exchanges" in arm.algorithm.settings:
             overrides[f"{prefix}algorithm.exchanges"] = min(steps, arm.algorithm.settings["exchanges"])
     return overrides
 
 
 def check_training(run: Run) -> None:
-    """Check for every arm that all losses and metrics are finite, and that training has changed the models."""
+    """Check that every arm has finite losses and metrics, and that training has changed its models."""
     for job in run.jobs:
         rounds = run.rounds[run.rounds["arm"] == job.arm]
         evaluations = run.evaluations[run.evaluations["arm"] == job.arm]
@@ -150,7 +160,7 @@ def check_figures(name: str, run: Run) -> None:
 def test_recipe_runs_with_its_own_data_and_model(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Run a few rounds with the first and the last value of every swept key."""
+    """Run a few rounds of every arm, with at most two values of each swept key."""
     monkeypatch.setenv("DECENTRAL_OFFLINE", "1")
     monkeypatch.chdir(tmp_path)
     Path("phones.txt").write_text("of/churn 1 1402358400000 2 40000000 20000000\n", encoding="utf-8")
