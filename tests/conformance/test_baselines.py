@@ -422,7 +422,7 @@ def test_report_counts_only_the_nodes_and_shows_the_server(tmp_path: Path) -> No
     assert "the server of Centralized" not in page
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["fedavg", pytest.param("centralized", marks=pytest.mark.exhaustive)])
 def test_processes_on_two_hosts_and_a_resume_give_the_inline_results(name: str, tmp_path: Path) -> None:
     config = make_algorithm_arm(

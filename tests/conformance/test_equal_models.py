@@ -90,6 +90,7 @@ def run_without_cache(arm: Any, folder: Path, seed: int = 1) -> tuple[Result, li
     return result, passes
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("case", CASES)
 def test_inline_jobs_evaluate_equal_models_once(case: str, tmp_path: Path) -> None:
     expected, all_passes = run_without_cache(CASES[case], tmp_path)
@@ -100,6 +101,7 @@ def test_inline_jobs_evaluate_equal_models_once(case: str, tmp_path: Path) -> No
     assert result.models.tobytes() == expected.models.tobytes()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "cases",
     [

@@ -349,6 +349,7 @@ MAY_CHANGE_NOTHING = {
 """The keys whose effect depends on the course of the job, so that no note can be expected, by reason."""
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("seed", list_seeds(6, 27, also=(10, 145, 157)))
 def test_a_key_has_an_effect_or_gets_a_note(seed: int, tmp_path: Path) -> None:
     """Each key is reset to its default in turn. A key with a note must not change anything."""

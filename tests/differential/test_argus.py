@@ -98,7 +98,7 @@ def read_models(run: Any, arm: str) -> np.ndarray:
     return np.stack([models[node] for node in range(plain.NODES)])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_argus_equals_the_reference(run: Any, expected: plain.Result) -> None:
     assert set(+expected.events) == {"confirmed", "cleared", "ejected", "trusted again"}
     np.testing.assert_allclose(read_models(run, "argus"), expected.stack_models(), atol=TOLERANCE)

@@ -279,6 +279,7 @@ def test_powergossip_sends_one_message_per_neighbor_and_round(inline: Any) -> No
     )
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("executor", ["inline", pytest.param("processes", marks=pytest.mark.linux)])
 def test_algorithm_sees_its_labels_and_trains_layers_that_stay_on_the_node(folder, executor):
     (folder / "personal.py").write_text(PERSONAL, encoding="utf-8")

@@ -80,6 +80,7 @@ def inline(folder: Path) -> Any:
     return run_arms(folder, [*ARMS, COUNTING], "inline")
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("arm", CASES)
 def test_variant_equals_its_reference_and_differs_from_fedavg(inline: Any, arm: str) -> None:
     model = read_global_model(inline, arm)

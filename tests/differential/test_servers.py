@@ -134,6 +134,7 @@ def inline(folder: Path) -> Any:
     return run_servers(folder, ARMS, "inline")
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("arm", REFERENCES)
 def test_final_model_and_table_equal_the_reference(inline: Any, arm: str) -> None:
     last = REFERENCES[arm]()[-1]

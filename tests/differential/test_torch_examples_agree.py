@@ -81,6 +81,7 @@ def test_every_example_that_uses_torch_is_listed() -> None:
     assert {name for name, source in sources.items() if "uses_torch" in source} == {*TORCH_EXAMPLES}
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", TORCH_EXAMPLES)

@@ -206,6 +206,7 @@ def test_quitting_interrupts_the_run_and_loses_no_node(folder: Path, how: str) -
     assert {json.loads(log.read_text().splitlines()[-1])["reason"] for log in logs} == {"interrupted"}
 
 
+@pytest.mark.exhaustive
 def test_model_stops_only_in_the_real_training_steps(folder: Path) -> None:
     edit(folder / "mine.py", "breakpoint()", "pass")
     steps = 3 * 4 * 4
@@ -217,6 +218,7 @@ def test_model_stops_only_in_the_real_training_steps(folder: Path) -> None:
     assert sorted(chain(*batches)) == sorted([*range(60)] * 4)  # Each round is one epoch of all nodes.
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("where", ["algorithm", pytest.param("model", marks=pytest.mark.exhaustive)])
 def test_process_per_node_names_the_inline_executor(folder: Path, where: str) -> None:
     if where == "model":
@@ -228,6 +230,7 @@ def test_process_per_node_names_the_inline_executor(folder: Path, where: str) ->
     assert "--executor inline" in output
 
 
+@pytest.mark.exhaustive
 def test_script_debugs_set_trace_and_explains_missing_input(folder: Path) -> None:
     edit(folder / "mine.py", "breakpoint()", "set_trace()")
     edit(folder / "mine.py", "from typing", "from pdb import set_trace\nfrom typing")
@@ -246,6 +249,7 @@ def test_script_debugs_set_trace_and_explains_missing_input(folder: Path) -> Non
     assert re.search("error the debugger cannot read a command.*--executor inline", output)
 
 
+@pytest.mark.exhaustive
 def test_notebook_reads_commands_from_the_input_field(folder: Path, kernel: Any) -> None:
     commands, outputs = (
         ["print('round', k)", "next", "next", "next", "print('got', len(received))", "detach"],

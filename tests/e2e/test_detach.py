@@ -105,6 +105,7 @@ def test_detached_run_outlives_its_terminal_and_is_stopped_and_resumed(
     long_run.assert_equals_uninterrupted_run()
 
 
+@pytest.mark.exhaustive
 def test_mistakes_before_the_start_are_shown_with_their_exit_codes(
     long_run: LongRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

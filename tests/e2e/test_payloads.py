@@ -55,6 +55,7 @@ def test_payloads_arrive_intact_inline(name: str, tmp_path: Path) -> None:
     assert_intact(run(make_arm(name), tmp_path), tmp_path)
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "route"), [*(("SendAll", route) for route in ROUTES), ("PushAll", "shared memory")]

@@ -63,7 +63,7 @@ print(found.logs.state, len(found.scores) > 0, b"interrupted at" in said.stdout)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_notebook_shows_progress_and_can_interrupt_the_run(kernel: Any) -> None:
     outputs: list[str] = []
     errors: list[str] = []

@@ -46,6 +46,7 @@ from tests.released.store import (
 )
 from tests.support.paths import ROOT
 from tests.support.released_runs import unpack
+from tests.support.tiers import mark_exhaustive
 from tests.support.user_programs import PROGRAM, run_command
 
 pytestmark = pytest.mark.timeout(900)
@@ -173,6 +174,7 @@ def test_an_archive_names_no_machine_paths(release: str, tmp_path: Path) -> None
     assert find_machine_paths(unpack(release, tmp_path)) == []
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), [run for run in RUNS if run not in REPEATED_EXPERIMENTS])
 def test_an_experiment_is_still_valid(release: str, name: str, tmp_path: Path) -> None:
@@ -248,6 +250,7 @@ def test_a_stored_run_trains_for_longer(tmp_path: Path) -> None:
         assert has_continued == (entry["arm"] in EXTENDABLE_ARMS), entry["arm"]
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), RUNS)
 def test_stored_jobs_are_done_only_while_intact(release: str, name: str, tmp_path: Path) -> None:
@@ -291,7 +294,7 @@ def test_shared_programs_import_only_listed_names() -> None:
 
 @pytest.mark.slow
 @needs_shared
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", mark_exhaustive(RELEASES, except_for=("4ed473b", "b7fd7f77")))
 def test_a_shared_run_resumes_to_its_checksums(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -318,6 +321,7 @@ def test_a_shared_run_resumes_to_its_checksums(
         pytest.skip("the run resumed, but its checksums need AVX-512 and the released torch and numpy")
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @needs_shared
 @pytest.mark.parametrize("release", RELEASES)

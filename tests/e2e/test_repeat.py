@@ -122,6 +122,7 @@ def run(original: Path, tmp_path: Path) -> Path:
     return shutil.copytree(original, tmp_path / "runs" / "copy")
 
 
+@pytest.mark.exhaustive
 def test_only_needed_files_are_copied(original: Path) -> None:
     assert sorted(read_files(original / "files" / "code")) == [
         *("exp/factor.txt", "exp/late.py", "exp/method.py"),
@@ -160,6 +161,7 @@ def test_the_stored_experiment_file_runs_and_the_moved_run_resumes(run: Path, tm
     assert {name: content for name, content in read_files(run, "*.npy").items()} == expected
 
 
+@pytest.mark.exhaustive
 def test_different_results_are_measured(run: Path, tmp_path: Path) -> None:
     manifest = read_manifest(run)
     manifest["hosts"][0]["cpu"] = "Abacus"
@@ -183,6 +185,7 @@ def test_changed_copies_are_refused(run: Path, tmp_path: Path) -> None:
     assert list(run.parent.iterdir()) == [run]
 
 
+@pytest.mark.exhaustive
 def test_unfinished_jobs_are_run_but_not_compared(run: Path, tmp_path: Path) -> None:
     manifest = read_manifest(run)
     manifest["jobs"][1]["state"] = "interrupted"
@@ -288,6 +291,7 @@ def test_a_released_run_says_which_module_it_needs(tmp_path: Path) -> None:
     assert "is another version" in call(tmp_path, "repeat", "old/own", *QUIET, code=2)
 
 
+@pytest.mark.exhaustive
 def test_a_released_run_without_modules_is_repeated(tmp_path: Path) -> None:
     unpack("4cd385f7", tmp_path / "old")
     run, manifest = tmp_path / "old" / "all", read_manifest(tmp_path / "old" / "all")

@@ -37,6 +37,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> Results:
     return inline_results(tmp_path_factory.mktemp("inline"), short_experiment())
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("agents", [1, 2])
 @pytest.mark.linux
@@ -49,6 +50,7 @@ def test_processes_are_bit_identical_to_inline(agents: int, expected: Results, t
         assert len(run.manifest["hosts"]) == agents
 
 
+@pytest.mark.exhaustive
 @pytest.mark.alone
 def test_synchronous_arm_is_bit_identical_in_wall_clock_time(expected: Results, tmp_path: Path) -> None:
     with Run(tmp_path / "run", short_experiment(), "--set", "run.clock=wall") as run:
@@ -129,7 +131,7 @@ def test_a_killed_node_ends_the_run_and_is_named(tmp_path: Path) -> None:
         assert have_all_exited(processes)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_run_can_continue_without_a_killed_node(tmp_path: Path) -> None:
     with Run(tmp_path, endless_experiment(nodes=NODES, rounds=300, on_node_failure="continue")) as run:
         run.wait_for_first_round(NODES)
@@ -162,7 +164,7 @@ def test_an_interrupted_run_keeps_its_measurements(interruption: str, tmp_path: 
         assert have_all_exited(processes)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_killed_launcher_leaves_no_processes_and_its_run_resumes(tmp_path: Path) -> None:
     """The run resumes from a checkpoint and ends with the models of an undisturbed run."""
     expected = inline_results(tmp_path / "inline", long_experiment(100))

@@ -280,7 +280,7 @@ def test_tracker_receives_every_curve_point_over_two_sessions(often: Path, tmp_p
         )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_tensorboard_shows_every_point(often: Path, tmp_path: Path) -> None:
     """TensorBoard shows one point per step, and discards points when the step does not increase."""
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
@@ -295,7 +295,7 @@ def test_tensorboard_shows_every_point(often: Path, tmp_path: Path) -> None:
         )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_wandb_loses_nothing_offline(often: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If two folders have the same run ID, the one that is synced last replaces the other."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
@@ -338,7 +338,7 @@ class MlflowClient:
 """A stub of the parts of mlflow that the documented example uses."""
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_documented_mlflow_tracker_works(complete: Path, tmp_path: Path) -> None:
     (tmp_path / "mlflow.py").write_text(MLFLOW)
     (tmp_path / "my_tracker.py").write_text(EXAMPLE)

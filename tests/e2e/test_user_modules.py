@@ -112,7 +112,7 @@ def run_script(folder: Path, code: str, path: str = "", python: str = sys.execut
     return result.stderr
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_each_run_uses_the_modules_beside_its_experiment(tmp_path: Path, executor: str) -> None:
@@ -213,7 +213,7 @@ assert [sweep("b"), sweep("b")] == [False, False]
     assert "would go unnoticed: method.lines holds a generator" in run_script(tmp_path, code)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_torch_may_be_installed_outside_the_environment(tmp_path: Path) -> None:
     venv.create(tmp_path / "bare", symlinks=True)
     write_project(tmp_path / "a", "VALUE = 1", {"rows.py": TASK.format(outputs=2)})

@@ -32,7 +32,7 @@ def test_cpu_jobs_keep_their_bits_and_do_not_start_cuda(machine: Machine) -> Non
     assert not [*machine.counts.iterdir()]
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_arms_of_one_run_use_their_own_devices(machine: Machine, executor: str) -> None:
     measured = {"data.name": "gpu_tasks:WAITING", "compute.time_per_round": "measured"}
@@ -62,6 +62,7 @@ def test_real_time_arm_runs_beside_a_gpu_arm(machine: Machine) -> None:
     np.testing.assert_allclose(jobs["wall"].models, jobs["gpu"].models, atol=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_hidden_gpu_is_refused(machine: Machine) -> None:
     machine.write({"second": {"train.device": "cuda:1"}})
     output = machine.fail("inline", exit_code=3, CUDA_VISIBLE_DEVICES="1")
@@ -184,6 +185,7 @@ def test_doctor_reports_the_full_gpus_of_a_host(machine: Machine) -> None:
     assert "cuda:2" not in output
 
 
+@pytest.mark.exhaustive
 def test_doctor_notices_a_gpu_that_computes_wrongly(machine: Machine) -> None:
     program = """
 import os, torch

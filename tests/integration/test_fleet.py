@@ -84,6 +84,7 @@ def test_hosts_without_a_shared_file_system_match_inline_results(away: Path, tmp
     assert not list(host_folder.rglob("*.jsonl")), "collected logs were left on the host"
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("number", "cause"),
     [

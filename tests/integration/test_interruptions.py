@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 ENDLESS = endless_experiment(nodes=8)
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("ignored", [False, True])
 def test_closing_the_terminal_interrupts_unless_sighup_is_ignored(ignored: bool, tmp_path: Path) -> None:
     """The run ends as after Ctrl-C and writes its report. If SIGHUP is ignored, the run continues."""

@@ -50,6 +50,7 @@ def count_descriptors(*pids: int) -> list[int]:
     return [len(os.listdir(f"/proc/{pid}/fd")) for pid in pids]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(3600 if FULL else 300)
 def test_worker_killed_at_a_random_moment_is_named(tmp_path: Path) -> None:
     """The worker may be loading, binding, waiting at the barrier or training when it is killed."""
@@ -87,6 +88,7 @@ def test_worker_killed_at_a_random_moment_is_named(tmp_path: Path) -> None:
             )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.alone
 def test_killed_message_switch_is_named(tmp_path: Path) -> None:
     """The failure is reported promptly, although all nodes are alive and only wait for each other."""

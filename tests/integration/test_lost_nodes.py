@@ -102,6 +102,7 @@ def test_killed_nodes_on_the_real_network(name: str, tmp_path: Path) -> None:
     test_job_continues_without_killed_nodes(name, WALL_CLOCK, tmp_path, network={"name": "real"})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("clock", "tables"),
     [

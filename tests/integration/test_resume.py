@@ -141,6 +141,7 @@ class AgentKiller(SilentDisplay):
             os.kill(self._pid, signal.SIGKILL)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("folder", mark_exhaustive(["shared", "apart"], except_for=["apart"]))
 @pytest.mark.parametrize(
     "name", mark_exhaustive(["mosaic", "adpsgd, 2 exchanges"], except_for=["adpsgd, 2 exchanges"])

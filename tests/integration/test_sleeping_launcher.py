@@ -41,6 +41,7 @@ __all__ = ["long_run"]
 pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.timeout(600)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "layout",
     [

@@ -42,6 +42,7 @@ def read_pid(folder: Path) -> int:
     return int(header(JobFolder(folder).node_log(0))["pid"])
 
 
+@pytest.mark.exhaustive
 def test_workers_are_reused_until_a_users_class_may_have_left_state(create: Create, tmp_path: Path) -> None:
     counting = arm(
         algorithm={"name": "tests.support.spawned_targets:Counting"}, topology=None, fragments={"count": 1}

@@ -44,6 +44,7 @@ class NodeStopper(SilentDisplay):
             os.kill(os.getpid(), signal.SIGINT)
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("clock", ["virtual", "wall"])
 @pytest.mark.alone
 def test_node_stopped_beyond_the_timeout_is_the_cause(clock: str, tmp_path: Path) -> None:
@@ -92,6 +93,7 @@ def test_node_blocked_on_a_pipe_is_the_cause(tmp_path: Path) -> None:
     assert re.match(expected, outcome.cause or ""), outcome.cause
 
 
+@pytest.mark.exhaustive
 @pytest.mark.alone
 def test_busy_node_does_not_time_out(tmp_path: Path) -> None:
     """A busy node may exceed the liveness timeout, since large models take minutes per round."""

@@ -92,6 +92,7 @@ class KillsBusyTrainer(KillsTrainer):
 LONG = {"max_rounds": 60, "test_after": 60}
 
 
+@pytest.mark.exhaustive
 def test_the_work_of_a_killed_trainer_is_done_by_others(processes: ClusterExecutor, tmp_path: Path) -> None:
     settings = arm(**SETTINGS, run=LONG | {"on_node_failure": "continue"})
     killer = KillsTrainer()
@@ -120,6 +121,7 @@ def test_killed_trainer_pool_is_named(processes: ClusterExecutor, tmp_path: Path
     run(arm(), tmp_path / "2", executor=processes)
 
 
+@pytest.mark.exhaustive
 def test_later_jobs_get_a_new_trainer_pool(processes: ClusterExecutor, tmp_path: Path) -> None:
     """The pool is replaced even if the host has a job running at all times."""
     display, long = (
@@ -216,6 +218,7 @@ def test_finished_jobs_leak_no_file_descriptors(processes: ClusterExecutor, tmp_
     assert open_files[2] <= open_files[1]
 
 
+@pytest.mark.exhaustive
 def test_parallel_jobs_match_jobs_run_alone(processes: ClusterExecutor, tmp_path: Path) -> None:
     """The jobs share trainers, which batch the small models of both jobs together."""
     arms = [arm(**SETTINGS), arm(**SETTINGS, algorithm={"name": "dpsgd"}, fragments={"count": 1})]

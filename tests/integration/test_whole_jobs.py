@@ -108,7 +108,7 @@ class KillsHost(SilentDisplay):
         os.kill(next(host["pid"] for host in hosts if host["host"] == self.killed), signal.SIGKILL)
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("executor", mark_exhaustive(["processes", "inline"], except_for=["processes"]))
 @pytest.mark.parametrize(
     "overrides", [(), ("checkpoint.every=5",)], ids=["from the start", "from a checkpoint"]

@@ -133,6 +133,7 @@ def test_job_continues_from_its_checkpoint(
             assert list_final_hosts(run) == {"h1", "h3"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("spread", ["nodes", pytest.param("runs", marks=pytest.mark.exhaustive)])
 def test_host_that_returns_after_the_restart_is_used_again(
     spread: str, lab3: Lab, undisturbed: Callable[[str], Output], tmp_path: Path

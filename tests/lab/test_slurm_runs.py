@@ -33,6 +33,7 @@ def test_three_hosts(slurm3: Slurm, tmp_path: Path) -> None:
         assert all(run.nodes_on(f"h{i}") for i in (1, 2, 3))
 
 
+@pytest.mark.exhaustive
 def test_power_cut_of_a_slurm_node_is_detected_quickly(
     slurm3: Slurm, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -137,6 +137,7 @@ def test_linear(tmp_path, seed):
     )
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @SEEDS
 @pytest.mark.parametrize(("stride", "padding", "dilation"), [(1, 0, 1), (1, 1, 1), (2, 1, 1), (1, 2, 2)])

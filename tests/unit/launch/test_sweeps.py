@@ -390,7 +390,7 @@ class Own(ALGORITHM):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_changed_custom_code_or_data_prevents_reuse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(tmp_path)
     weights, helper = tmp_path / "weights.npy", tmp_path / "own_helper.py"

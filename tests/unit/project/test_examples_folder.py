@@ -98,6 +98,7 @@ def test_the_guide_links_to_the_readme_which_lists_every_example() -> None:
         assert (ROOT / "examples" / target).exists(), target
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.exhaustive) if name == "argus" else name for name in NAMES]

@@ -205,7 +205,7 @@ def test_keys_that_a_release_lacks_are_no_difference(tmp_path, release):
     assert group(old, new) == ([arm["name"] for arm in resolved["arms"]], "")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_released_run_and_a_new_run_combine_without_code_and_models(tmp_path):
     old = unpack("a525c882", tmp_path) / "own"
     module = tmp_path / "my_file.py"

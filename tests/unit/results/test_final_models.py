@@ -70,6 +70,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FinishedRun]:
     del sys.modules["module_of_run"]
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("arm", [*DATA, "server"])
 def test_loaded_module_reproduces_the_logged_metrics(run: FinishedRun, arm: str) -> None:

@@ -98,6 +98,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "report.html"
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [(), (DARK_MODE_FLAG,)], ids=["light", "dark"])
 @pytest.mark.parametrize("width", [400, 1300])

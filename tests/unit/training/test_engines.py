@@ -361,7 +361,7 @@ if __name__ == "__main__":
 ONE_ARM = EXPERIMENT.partition("[[arm]]")[0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_every_run_of_a_script_inspects_the_model_again(tmp_path):
     (tmp_path / "flips.toml").write_text(ONE_ARM)
     (tmp_path / "users_file.py").write_text(USERS_FILE)

@@ -25,6 +25,7 @@ from decentral.launch.plan import plan
 from decentral.launch.plan.study import load_study_file
 from decentral.launch.plan.traffic import estimate_traffic
 from tests.support.paths import ROOT
+from tests.support.tiers import mark_exhaustive
 
 HEAVY_MODULES = ("torch", "matplotlib", "pandas", "zmq", "scipy", "sklearn")
 
@@ -244,7 +245,10 @@ class TestPlan:
         assert [row[plan.PLAN_HEADER.index("compute")] for row in rows] == [text, text]
 
     @pytest.mark.slow_repeats
-    @pytest.mark.parametrize("name", list(built_in_experiments()))
+    @pytest.mark.parametrize(
+        "name",
+        mark_exhaustive(built_in_experiments(), except_for=built_in_experiments().keys() - {"winner_map"}),
+    )
     def test_built_in_experiments_are_valid(
         self, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:

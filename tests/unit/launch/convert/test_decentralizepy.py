@@ -192,6 +192,7 @@ def test_samples_are_held_out_for_validation() -> None:
 ACCUMULATING = {"accumulation": "True", "accumulate_averaging_changes": "True", "wavelet": "sym2"}
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("name", "keys", "algorithm"),

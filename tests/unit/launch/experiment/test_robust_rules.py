@@ -47,6 +47,7 @@ def apply_rule(name: str, **settings: Any) -> FloatArray:
 ALGORITHMS_WITH_MIX = [name for name in built_in_components("algorithm") if algorithm_has_field(name, "mix")]
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("algorithm", ALGORITHMS_WITH_MIX)
 def test_a_rule_keeps_an_outlier_out(algorithm: str, tmp_path: Path) -> None:

@@ -108,7 +108,7 @@ def remove_venv(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("decentral.launch.hosts.hosts.HostKind.python_candidates", lambda *_: [str(python)])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_launcher_downloads_for_hosts_without_pip(
     lab: Lab, site: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

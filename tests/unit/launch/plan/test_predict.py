@@ -85,6 +85,7 @@ def logged_totals(folder: Path) -> dict[str, tuple[float, float]]:
 
 
 class TestFullEmulation:
+    @pytest.mark.exhaustive_repeats
     @pytest.mark.slow
     def test_prediction_matches_the_trained_job(self, tmp_path: Path) -> None:
         settings = make_network_arm("divshare", {"recipients": 3}, rounds=10, **SLOW)

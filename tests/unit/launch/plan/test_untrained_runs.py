@@ -85,6 +85,7 @@ def _comparable_logs(result: Result) -> list[list[dict[str, Any]]]:
 
 
 class TestAgainstTrainedJobs:
+    @pytest.mark.exhaustive_repeats
     @pytest.mark.slow
     @pytest.mark.parametrize("name", _cases())
     def test_network_log_and_counters_match_the_trained_job(self, name: str, tmp_path: Path) -> None:
