@@ -417,7 +417,7 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
     },
     "node.node": {
         "PATIENCE": "node.rejoin:MODEL_TIMEOUT_ROUNDS", "STRETCH": ":MAX_STEPS_PER_BLOCK",
-        "shares": ":split_steps",
+        "TimeIsUp": "node.round_schedule", "shares": ":split_steps",
     },
     "node.protocol": {
         "*": "node.timekeeper_protocol", "Account": ":TrafficReport", "AllWait": ":DeadlockNotice",

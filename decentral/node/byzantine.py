@@ -129,7 +129,7 @@ class EavesdroppingCommunicator(TamperingCommunicator):
         several_exchanges: bool = False,
     ) -> None:
         super().__init__(communicator, self._adaptive_attack)
-        self._combine_models = attack
+        self.combine_models = attack
         self._accomplices = accomplices
         self._several_exchanges = several_exchanges
         self._exchange = 0  # The number, within its round, of the exchange that is being attacked.
@@ -211,7 +211,7 @@ class EavesdroppingCommunicator(TamperingCommunicator):
         if not others:
             return message.values
         models = np.stack([message.values, *others]).astype(np.float32, copy=False)
-        return np.asarray(self._combine_models(models), dtype=np.float32)
+        return np.asarray(self.combine_models(models), dtype=np.float32)
 
 
 def _is_control(message: Message) -> bool:

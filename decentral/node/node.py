@@ -8,6 +8,9 @@ and in emulated or wall-clock time.
 
 * ``LiveModel`` holds the model.
 * ``LocalSteps`` counts the local steps, and computes gradients and losses.
+* ``RoundClock`` counts the rounds, and lets time pass.
+* ``RoundLog`` collects the values for each round's log line.
+* ``Waiter`` waits for messages.
 * ``UserFunctions`` passes the algorithm's PyTorch functions to the process that trains the model.
 * ``RequestHandler`` sends and answers requests.
 * ``SendTimer`` enqueues periodic messages.
@@ -15,18 +18,17 @@ and in emulated or wall-clock time.
 * ``Evaluator`` decides when the node is evaluated, and with which model.
 * ``LoopGuard`` stops endless loops.
 * ``FinalAverager`` averages the models of all nodes after the last round.
+* ``NodeState`` saves and restores the node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from fractions import Fraction
 from functools import cached_property, partial
 from itertools import pairwise
 from math import ceil
-from operator import attrgetter
-from types import MappingProxyType, SimpleNamespace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
 import numpy as np
@@ -34,10 +36,9 @@ import numpy as np
 from decentral import INFINITE_NS, NS_PER_S, AnyArray, FloatArray, IntArray
 from decentral.buffers import Allocator, allocate_vector
 from decentral.errors import RunFailed, WireError
-from decentral.files.event_log import Value
 from decentral.files.recorded_fields import convert_recorded_fields
 from decentral.fragments import Fragmenter, Fragments, ResampledFragments, whole_model
-from decentral.messages import ANY_TAG, Kind, Message, Role, copy_payload
+from decentral.messages import Kind, Message, Role, copy_payload
 from decentral.mixing import Mixer
 from decentral.node.availability import Availability
 from decentral.node.communicator import Communicator, Outgoing
@@ -48,22 +49,25 @@ from decentral.node.local_steps import PLACEHOLDER_SAMPLES, Batch, LocalSteps
 from decentral.node.log import NodeLog
 from decentral.node.loop_guard import POLL_COST, LoopGuard
 from decentral.node.mixing_weights import find_mixing_weights
+from decentral.node.node_state import NodeState
 from decentral.node.queues import Counters, InQueue, Key, OutQueue
 from decentral.node.rejoin import Rejoiner
 from decentral.node.request_handler import RequestHandler
-from decentral.node.round_schedule import Schedule, TimeIsUp
+from decentral.node.round_clock import RoundClock
+from decentral.node.round_log import RoundLog
+from decentral.node.round_schedule import Schedule
 from decentral.node.send_timer import SendTimer
 from decentral.node.tensors import locate_tensors, view_tensors
 from decentral.node.user_functions import UserFunctions
+from decentral.node.waiting import Waiter
 from decentral.seeding import Seeds
 from decentral.sparse import encode, largest_nonzero_positions, largest_positions
-from decentral.state import snapshot
 from decentral.topology.graphs import Topology
 from decentral.topology.weights import MatrixKind
 from decentral.training.flat_model import state_dict_order
 from decentral.training.function_calls import FrozenModel, FunctionHost, Samples, TaskLoss
 from decentral.training.gradients import StepSettings
-from decentral.training.interfaces import Learner, Poll, Resumable, Shapes
+from decentral.training.interfaces import Learner, Poll, Shapes
 
 # The layering forbids importing these packages at run time. Nodes only receive their objects.
 if TYPE_CHECKING:
@@ -78,42 +82,8 @@ T = TypeVar("T")
 MAX_STEPS_PER_BLOCK = 50
 """The maximum number of local steps whose summed update is added to a model that was averaged meanwhile."""
 
-_OFFLINE_MARGIN_ROUNDS = 4
-"""A round can take longer than its training, so a node looks this many rounds ahead for offline periods."""
-
 # Cache the enum members, because looking them up would dominate the handling of most messages.
 _REPLY, _MODEL_REPLY, _MERGE = Kind.REPLY, Kind.MODEL_REPLY, Kind.MERGE
-
-_SAVED = {
-    "_round": "_round",
-    "_train_loss": "_steps.train_loss",
-    "_requests": "_requests.last_number",
-    "_asked": "_requests.pending",
-    "_ticks": "_timer.ticks",
-    "_next_test_ns": "_evaluator.next_point_ns",
-    "_scored": "_evaluator.evaluated_averagings",
-    "_seen_ns": "_rejoiner.handled_until_ns",
-    "_merging": "_requests.model_frozen",
-    "_merged": "_final_averager.received",
-    "age": "age",
-}
-"""Maps each checkpoint key to the attribute, of the node or of a collaborator, that is stored under it.
-
-The keys are part of the checkpoint format and must not change (tests/released/checkpoint_keys.toml).
-"""
-_SAVED_IF_SET = {
-    "_unused_messages": ("_evaluator.has_unused_messages", False),
-    "_unused_count": ("_unused_count", 0),
-    "_unused_round_sum": ("_unused_round_sum", 0),
-    "_idle_rounds": ("_evaluator.idle_rounds", 0),
-    "_received_bytes": ("_received_bytes", 0),
-    "_repaired_variances": ("_model.statistics.was_repaired", False),
-    # A resumed node must repeat its requests to the timekeeper exactly, so it keeps the checkpoint's rule.
-    "_sends_any_time": ("_sends_any_time", False),
-}
-"""Like ``_SAVED``, but with a default. A key is stored only if its value differs, which is rare."""
-_get_saved = attrgetter(*_SAVED.values())
-_get_saved_if_set = attrgetter(*(path for path, _ in _SAVED_IF_SET.values()))
 
 
 class Algorithm(Protocol):
@@ -187,9 +157,6 @@ class Node:
     task_loss = TaskLoss()
     """Pass this as an argument to ``compute`` or ``train`` to give your function the task's loss function."""
 
-    _kept_defaults: Mapping[str, Any] = MappingProxyType({})
-    _received_bytes = 0  # Only an evaluated server counts them, for the traffic to the target.
-
     def __init__(  # noqa: PLR0915
         self,
         *,
@@ -244,31 +211,20 @@ class Node:
         self._seeds = seeds
         self._communicator = communicator
         self._now = communicator.now_ns
-        self._durations = durations
         self._local_steps = local_steps
         self._schedule = schedule
         self._synchronous = synchronous
         self._availability = availability
         self._has_asynchronous_server = has_server and not synchronous
+        self._is_asynchronous_client = self._has_asynchronous_server and id != self.server
         self._node_log = node_log
-        self._pace = pace
         self._replay_log = memory
-        self._torch_shapes, self._untrained = torch_shapes, untrained
+        self._torch_shapes = torch_shapes
+        self._untrained = untrained
         self._shapes = shapes or torch_shapes or (("x", (self.d,)),)
         self._count_labels = count_labels
-        self._sends_any_time = sends_any_time
         communicator.set_tentative_lookahead(sends_any_time)
         self._model = LiveModel(id, learner, self.d, statistics, allocate, copies_messages=copies_messages)
-        self._kept = SimpleNamespace()
-        self._unused_count = self._unused_round_sum = 0  # For the messages taken since the last aggregation.
-        # The state of the current round.
-        self._round = 0
-        self._steps_done: int | Fraction = 0  # The compute time so far, in local steps.
-        self._train_ns = self._wait_ns = 0
-        self._staleness: list[float] = []
-        self._applied_staleness: list[float] = []  # It counts only if no update has reported a staleness.
-        self._extra_log_fields: dict[str, Value] = {}
-        # The collaborators, which handle everything that happens outside the algorithm's own loop.
         self.loop_guard = LoopGuard(id, self._now, schedule, n, local_steps)
         self._timer = SendTimer(self.outqueue, pace)
         self._evaluator = Evaluator(
@@ -296,10 +252,30 @@ class Node:
         self.training_calls = self._steps.calls
         """The training methods, such as ``gradient``, that the algorithm has used so far."""
         self._requests = RequestHandler(self, self._model, communicator, self._evaluator)
+        self._clock = RoundClock(
+            communicator,
+            schedule=schedule,
+            durations=durations,
+            local_steps=local_steps,
+            pace=pace,
+            evaluator=self._evaluator,
+            timer=self._timer,
+            requests=self._requests,
+            accept=self._accept,
+        )
+        self._round_log = RoundLog(
+            node_log,
+            self._clock,
+            # A synchronous algorithm may give each exchange of a round its own number, and a client counts
+            # other rounds than its server.
+            has_staleness=not synchronous and not self._is_asynchronous_client,
+            counts_bytes=schedule.evaluates_server and id == self.server,
+        )
         self._rejoiner = Rejoiner(
             self,
             self._model,
             communicator,
+            clock=self._clock,
             requests=self._requests,
             evaluator=self._evaluator,
             timer=self._timer,
@@ -307,10 +283,6 @@ class Node:
             pace=pace,
             initial_model=None if fresh is None else partial(self._steps.restart, fresh),
             limit_ns=schedule.limit_ns,
-            round_duration_ns=durations,
-            steps_duration_ns=self._next_steps_ns,
-            idle_until=self._idle_until,
-            wait=self._wait,
         )
         self._final_averager = FinalAverager(
             self,
@@ -328,15 +300,33 @@ class Node:
             copies_messages=copies_messages,
             on_read=self.loop_guard.count,
         )
-        self._serves_model = False
-        self._drained_lost_nodes: frozenset[int] = frozenset()
+        self._waiter = Waiter(
+            self,
+            communicator,
+            self._clock,
+            self._rejoiner,
+            limit_ns=schedule.limit_ns,
+            availability=availability,
+            accept=self._accept,
+        )
+        self._state = NodeState(
+            node=self,
+            model=self._model,
+            learner=learner,
+            communicator=communicator,
+            clock=self._clock,
+            round_log=self._round_log,
+            steps=self._steps,
+            evaluator=self._evaluator,
+            requests=self._requests,
+            timer=self._timer,
+            rejoiner=self._rejoiner,
+            final_averager=self._final_averager,
+            sends_any_time=sends_any_time,
+        )
         self._rounds_finished = False
         self.complete = False
         """True once all rounds are finished and the final model has been evaluated."""
-
-    @property
-    def _is_evaluated_server(self) -> bool:
-        return self._schedule.evaluates_server and self.id == self.server
 
     @cached_property
     def peers(self) -> IntArray:
@@ -410,39 +400,29 @@ class Node:
             self._node_log.start()
             self._evaluator.evaluate(at_ns=None if self._schedule.test_every_ns is None else 0)
             self._record_round_start()
-        while self._round != self._schedule.max_rounds and self._now() < self._schedule.limit_ns:
+        clock = self._clock
+        while clock.round != self._schedule.max_rounds and self._now() < self._schedule.limit_ns:
             if self._communicator.stopped:
                 break
-            self._train_ns = self._wait_ns = self._steps_done = 0
-            self._extra_log_fields = {}
-            self._staleness = []
-            self._applied_staleness = []
+            clock.start_round()
+            self._round_log.start_round()
             self._steps.start_round()
             self._functions.start_round()
             self.loop_guard.count_round()
             if self._synchronous and self._schedule.may_interrupt_round:
                 self._model.begin_round()
             averagings = self._model.averagings
-            yield self._round
-            self.inqueue.check_leftovers(self._round)
+            yield clock.round
+            self.inqueue.check_leftovers(clock.round)
             self._steps.complete()
             self._evaluator.end_round(averagings)
             self._model.statistics.end_round()
-            self._round += 1
-            if self._is_evaluated_server:
-                self._extra_log_fields["received_bytes"] = self._received_bytes
-            elif self._schedule.evaluates_server and self._synchronous and not self._steps.count:
-                self._steps.move_schedule(self._round, self._local_steps)  # The node sat this round out.
-            staleness = self._staleness or self._applied_staleness
-            self._node_log.log_round(
-                self._round,
-                train_ns=self._train_ns,
-                wait_ns=self._wait_ns,
-                train_loss=self._steps.train_loss,
-                staleness=sum(staleness) / len(staleness) if staleness else None,
-                extra=self._extra_log_fields,
-            )
-            if self._schedule.is_evaluation_due(self._round):
+            clock.round += 1
+            sat_out = self._schedule.evaluates_server and self._synchronous and not self._steps.count
+            if sat_out and self.id != self.server:
+                self._steps.move_schedule(clock.round, self._local_steps)
+            self._round_log.write(self._steps.train_loss)
+            if self._schedule.is_evaluation_due(clock.round):
                 self._evaluator.evaluate()
             self._record_round_start()
         self._rounds_finished = True
@@ -451,22 +431,10 @@ class Node:
         """Let the replay log save the node's state between two rounds, if a checkpoint may need it."""
         if self._replay_log is None:
             return
-        is_long = self._may_wait_long()
+        is_long = self._clock.may_wait_long()
         if self._replay_log.needs_state(is_long=is_long):
             self._node_log.flush()
         self._replay_log.start_round(is_long=is_long)
-
-    def _may_wait_long(self) -> bool:
-        """Return whether the node will soon go offline, or wait for its server or for the final merge."""
-        if self._schedule.evaluates_server:
-            return True
-        if self._schedule.merge_at_end and self._round == self._schedule.max_rounds:
-            return True
-        if self._pace is None:
-            return False
-        now_ns = self._now()
-        duration_ns = self._pace.duration_ns(now_ns, _OFFLINE_MARGIN_ROUNDS * self._durations(self._round))
-        return self._pace.away_ns(now_ns, now_ns + duration_ns) > 0
 
     def end(self, *, early: bool = False) -> None:
         """Finish the node after its last round. decentral calls this method when the algorithm returns.
@@ -486,8 +454,8 @@ class Node:
             self._model.undo_round()
         elif not self._rounds_finished:
             raise RunFailed(
-                f"the algorithm returned after {self._round} rounds, before the job was finished; let its "
-                "loop over node.rounds() run to the end"
+                f"the algorithm returned after {self._clock.round} rounds, before the job was finished; "
+                "let its loop over node.rounds() run to the end"
             )
         serving = self._requests.rule is not None
         # A node that answers requests keeps its send queue, because the requesters wait for their answers.
@@ -517,7 +485,7 @@ class Node:
     @property
     def finished(self) -> int:
         """The number of rounds that this node has completed."""
-        return self._round
+        return self._clock.round
 
     @property
     def steps_in_round(self) -> int:
@@ -531,7 +499,7 @@ class Node:
         extra_fields = {} if noisy_updates is None else {"noisy_updates": noisy_updates}
         if self._model.statistics.was_repaired:
             extra_fields["repaired_variances"] = True
-        self._node_log.finish(self._round, self.whole, reason, extra_fields)
+        self._node_log.finish(self._clock.round, self.whole, reason, extra_fields)
 
     def partners(self, topology: Topology | None) -> IntArray:
         """Return the nodes from which an algorithm may choose its communication partners.
@@ -570,8 +538,8 @@ class Node:
         that they had at the start of the round in which the node continues. A restored set can have another
         order, so read it with ``sorted``.
         """
-        vars(self._kept).update(first)
-        return self._kept
+        vars(self._state.kept).update(first)
+        return self._state.kept
 
     def set_checkpoint_defaults(self, **values: Any) -> None:
         """Set the values that variables of the algorithm get if a resumed checkpoint does not contain them.
@@ -580,7 +548,7 @@ class Node:
         the variable ``age``, call ``node.set_checkpoint_defaults(age=0)`` so that older checkpoints still
         load.
         """
-        self._kept_defaults = values
+        self._state.kept_defaults = values
 
     def record(self, /, **fields: object) -> None:
         """Log custom values for the current round, as in ``node.record(momentum_norm=0.3)``.
@@ -592,7 +560,7 @@ class Node:
         Raises:
             RunFailed: decentral already uses the name, such as ``round``, or the value cannot be logged.
         """
-        self._extra_log_fields.update(convert_recorded_fields(fields))
+        self._round_log.fields.update(convert_recorded_fields(fields))
 
     # Training and aggregation
 
@@ -625,7 +593,7 @@ class Node:
             split_steps(steps, ceil(steps / MAX_STEPS_PER_BLOCK)) if averages_in_background else (steps,)
         ):
             self._rejoiner.wait_until_online(block_steps * step_cost)
-            if self._requests.rule is not None or self._serves_model:
+            if self._requests.rule is not None or self._requests.serves_model:
                 self._model.begin_training()
             arrived = self._train(block_steps, step_cost)
             self._model.finish_training()
@@ -790,9 +758,7 @@ class Node:
         model += update
         self._model.statistics.repair_variances(self._model.x, before)
         self._evaluator.note_applied_update()
-        if count := self._unused_count:
-            self._applied_staleness += self._list_staleness([self._unused_round_sum / count]) * count
-            self._unused_count = self._unused_round_sum = 0
+        self._round_log.note_applied()
 
     def update(
         self, mix: Mixer, received: Sequence[Message], fragments: Fragments | ResampledFragments
@@ -804,27 +770,16 @@ class Node:
         reordered so that the parameters of each fragment are adjacent.
         """
         self._evaluator.evaluate_before(self._now())
-        self._unused_count = self._unused_round_sum = 0
-        if not received:
-            self._evaluator.note_average()
-            return
-        self._evaluator.attack_privacy(received, fragments, self._now())
-        self._model.aggregate(mix, received, fragments)
-        # Answers to requests have no staleness: their round field holds the request's number.
-        self._staleness += self._list_staleness([each.round for each in received if each.kind is not _REPLY])
+        if received:
+            self._evaluator.attack_privacy(received, fragments, self._now())
+            self._model.aggregate(mix, received, fragments)
+        self._round_log.note_aggregated(received)
         self._evaluator.note_average()
-
-    def _list_staleness(self, rounds: Sequence[float]) -> list[float]:
-        """Return the current staleness of messages that were created in the given ``rounds``."""
-        # A synchronous algorithm has no staleness, and may give each exchange of a round its own number.
-        is_client = self._has_asynchronous_server and self.id != self.server  # It counts other rounds.
-        return [0 if self._synchronous or is_client else self._round - round_ for round_ in rounds]
 
     def _note_taken(self, messages: Sequence[Message]) -> None:
         """Record that the algorithm has taken ``messages`` from its receive queue."""
         self._evaluator.note_taken(len(messages))
-        self._unused_count += len(messages)
-        self._unused_round_sum += sum(message.round for message in messages)
+        self._round_log.note_taken(messages)
 
     # Fragments, messages and random numbers
 
@@ -979,27 +934,7 @@ class Node:
                 "node.exchange() and node.receive() need a synchronous algorithm, but this algorithm has "
                 "synchronous = False; use node.outqueue and node.inqueue, or set synchronous = True"
             )
-        expected_keys = sorted(expected)
-        while True:
-            expected_keys = self.inqueue.due(t, expected_keys, self._drain_lost_nodes())
-            missing = self.inqueue.count_missing(t, expected_keys)
-            until_ns = self._schedule.limit_ns if missing else self._now()
-            describe = partial(self._describe_missing, t, expected_keys)
-            self._wait(t, missing, until_ns, describe, self._lookahead_ns(then_steps))
-            if self._communicator.interrupted:
-                continue
-            time_is_left = self._now() < self._schedule.limit_ns
-            # Stop expecting the messages whose senders failed before they delivered the payloads.
-            due = self.inqueue.due(t, expected_keys, self._communicator.losses if time_is_left else ())
-            missing = self.inqueue.count_missing(t, due)
-            # Messages of a later exchange in the same round can end the wait too early.
-            if not (missing and time_is_left):
-                break
-        if missing or self._now() > self._schedule.limit_ns:
-            raise TimeIsUp
-        received = self.inqueue.take_expected(t, due)
-        self._rejoiner.wait_until_online(0)  # The node may have lost its model while it waited.
-        return received
+        return self._waiter.receive(t, expected, then_steps)
 
     def listen(self, *, until_ns: int = INFINITE_NS) -> list[Message]:
         """Wait for the next messages from any sender, in an asynchronous algorithm.
@@ -1019,18 +954,7 @@ class Node:
             raise RunFailed(
                 "node.listen() needs an algorithm with synchronous = False; use node.receive instead"
             )
-        is_client = self._has_asynchronous_server and self.id != self.server
-        if self._availability is not None:
-            until_ns = min(until_ns, self._availability.find_next_change_ns(self._now()))
-        limit_ns = self._schedule.limit_ns
-        while not self.inqueue.held and self._now() < until_ns:
-            if self._now() >= limit_ns:
-                raise TimeIsUp
-            # A client can be idle for the whole job, so its silence is no error.
-            self._wait(ANY_TAG, 1, until_ns, lambda: "any message", 0, patient=is_client)
-            if not is_client and self._communicator.interrupted and not self._communicator.stopped:
-                break
-        received = self.inqueue.take_latest(then_steps=0)
+        received = self._waiter.listen(until_ns, is_client=self._is_asynchronous_client)
         if rounds := [message.round for message in received if message.sender == self.server]:
             self._steps.move_schedule(max(rounds), self._local_steps)
         return received
@@ -1057,13 +981,7 @@ class Node:
         The time limit ends the pause and the node's unfinished round, unless ``past_limit`` is true.
         """
         self.loop_guard.count(POLL_COST)
-        end_ns = self._now() + round(duration_s * NS_PER_S)
-        until_ns = end_ns if past_limit else min(end_ns, self._schedule.limit_ns)
-        while self._now() < until_ns:  # The wait ends early when a lost node is given up.
-            self._wait(ANY_TAG, INFINITE_NS, until_ns, lambda: "the end of a pause", lookahead_ns=0)
-        if until_ns < end_ns:
-            raise TimeIsUp
-        self._rejoiner.wait_until_online(0)
+        self._waiter.pause(round(duration_s * NS_PER_S), past_limit=past_limit)
 
     @property
     def lost(self) -> frozenset[int]:
@@ -1107,7 +1025,7 @@ class Node:
 
     def hand_over(self) -> None:
         """From now on, send this node's current model to any node that requests it after being offline."""
-        self._serves_model = True
+        self._requests.serves_model = True
         self._communicator.serve(self._requests.answer)
 
     def answer_pings(self, make: Callable[[], Message]) -> None:
@@ -1131,80 +1049,17 @@ class Node:
 
     def state(self) -> dict[str, Any]:
         """Return a copy of the node's state for a checkpoint. Call this between rounds or after the last."""
-        assert isinstance(self._learner, Resumable), "decentral.launch.worker.workload refuses other learners"
-        optional = zip(_SAVED_IF_SET, _get_saved_if_set(self), strict=True)
-        return dict(zip(_SAVED, _get_saved(self), strict=True)) | {
-            **{key: value for key, value in optional if value},
-            **self._steps.state(),
-            "x": self._model.save_whole(),
-            "model": self._model.state(),
-            "learner": self._learner.state(),
-            "kept": snapshot(vars(self._kept), self._model.copies_messages),
-            "inqueue": self.inqueue.state(),
-            "traffic": self.traffic.state(),
-        }
+        return self._state.save()
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Restore the node from the result of ``state``.
+        """Restore the node from the result of ``state``."""
+        self._state.restore(state)
 
-        Raises:
-            RunFailed: The algorithm passed other names to ``keep`` than the checkpoint contains.
-        """
-        assert isinstance(self._learner, Resumable), "decentral.launch.worker.workload refuses other learners"
-        kept, saved = vars(self._kept), {**self._kept_defaults, **state["kept"]}
-        if kept.keys() != saved.keys():
-            raise RunFailed(
-                f"node {self.id} was resumed and its algorithm keeps {', '.join(kept) or 'nothing'}, but "
-                f"the checkpoint contains {', '.join(state['kept']) or 'nothing'}; resume with the "
-                "algorithm that wrote the checkpoint"
-            )
-        kept.update(snapshot(saved, copies_messages=True) if self._model.copies_messages else saved)
-        for key, path in _SAVED.items():
-            _set_attribute(self, path, state[key])
-        for key, (path, default) in _SAVED_IF_SET.items():
-            _set_attribute(self, path, state.get(key, default))
-        self._communicator.set_tentative_lookahead(self._sends_any_time)
-        self.whole[:] = state["x"]
-        self._model.restore(state["model"])
-        self._model.clear_cache()
-        try:
-            self._learner.restore(state["learner"])
-        except (KeyError, TypeError, ValueError) as error:
-            error.add_note(
-                'The optimizer state of the checkpoint does not fit. With train.device = "auto", resume the '
-                "job on the kind of device that it started on."
-            )
-            raise
-        self._steps.restore(state)
-        self.inqueue.restore(state["inqueue"])
-        self.traffic.restore(state["traffic"])
+    def list_unsaved(self) -> dict[str, object]:
+        """Return what the user's code has given the node and no checkpoint saves, by a name for messages."""
+        return self._state.list_unsaved()
 
-    # Time
-
-    def _lookahead_ns(self, steps: int | None = None) -> int:
-        """Return for how many nanoseconds the node is sure to send nothing after it has received messages.
-
-        The node trains during this time, so the emulation can advance other nodes without waiting for it. The
-        result is the duration of the next round's first local steps. ``steps`` is their number, by default as
-        many as in the current round. The result is 0 if the node may act earlier, or if its speed can change.
-        """
-        is_last_round = self._round + 1 == self._schedule.max_rounds
-        if is_last_round or self._timer.running or self._pace is not None or self._serves_model:
-            return 0
-        return self._steps_duration_ns(self._round + 1, 0, self._steps_done if steps is None else steps)
-
-    def _steps_duration_ns(self, round_: int, done: int | Fraction, steps: int | Fraction) -> int:
-        """Return the emulated duration of some consecutive local steps, in nanoseconds.
-
-        ``steps`` is the number of steps to time. ``done`` is the number of steps that the node has already
-        run in the round ``round_``.
-        """
-        round_ns, steps_per_round = self._durations(round_), self._local_steps
-        return round_ns * (done + steps) // steps_per_round - round_ns * done // steps_per_round
-
-    def _next_steps_ns(self, steps: int | Fraction) -> int:
-        """Return how long the next ``steps`` local steps of the current round take at normal speed."""
-        return self._steps_duration_ns(self._round, self._steps_done, steps)
+    # Computing
 
     def _exchanges_in_background(self) -> bool:
         """Return whether the node answers requests, awaits an answer or sends messages on a timer."""
@@ -1212,7 +1067,8 @@ class Node:
 
     def _train(self, steps: int, step_cost: int | Fraction) -> list[Message]:
         """Train the model for ``steps`` local steps, and return the messages that arrive meanwhile."""
-        _, arrived = self._compute(partial(self._steps.train, steps, start_ns=self._now()), steps * step_cost)
+        work = partial(self._steps.train, steps, start_ns=self._now())
+        _, arrived = self._clock.compute(work, steps * step_cost)
         self.age += steps
         self._timer.enqueue_until(self._now())
         return arrived
@@ -1220,36 +1076,10 @@ class Node:
     def _compute_online(self, work: Callable[[Poll | None], T], steps: int | Fraction) -> T:
         """Return the result of ``work``, which leaves the model unchanged and lasts ``steps`` local steps."""
         self._rejoiner.wait_until_online(steps)
-        result, arrived = self._compute(work, steps)
+        result, arrived = self._clock.compute(work, steps)
         self._timer.enqueue_until(self._now())
         self._accept(arrived)
         return result
-
-    def _compute(self, work: Callable[[Poll | None], T], steps: int | Fraction) -> tuple[T, list[Message]]:
-        """Run ``work`` for the time of ``steps`` local steps. Return its result and the arrived messages."""
-        duration_ns = max(1, self._next_steps_ns(steps))
-        self._steps_done += steps
-        start_ns, away_ns = self._now(), 0
-        if self._pace is not None:
-            duration_ns = self._pace.duration_ns(start_ns, duration_ns)
-            away_ns = self._pace.away_ns(start_ns, start_ns + duration_ns)
-        end_ns = start_ns + self._communicator.known_duration_ns(duration_ns)
-        self._evaluator.evaluate_before(end_ns)
-        self._timer.enqueue_until(end_ns)
-        result, arrived = self._communicator.compute(work, duration_ns, patient=away_ns > 0)
-        self._train_ns += self._now() - start_ns - away_ns
-        self._wait_ns += away_ns
-        return result, arrived
-
-    def _idle_until(self, until_ns: int) -> None:
-        """Let time pass until ``until_ns`` without training. The time counts as waiting time."""
-        now_ns = self._now()
-        self._evaluator.evaluate_before(max(now_ns, until_ns))  # The node may lose its model next.
-        if until_ns > now_ns:
-            self._timer.enqueue_until(until_ns)
-            _, arrived = self._communicator.compute(lambda poll: None, until_ns - now_ns, patient=True)
-            self._wait_ns += until_ns - now_ns
-            self._accept(arrived)
 
     # Arriving messages
 
@@ -1259,57 +1089,7 @@ class Node:
         ``then_steps`` is the number of local steps that the node will train before it sends again.
         """
         self.loop_guard.count(POLL_COST)
-        self._accept(self._communicator.collect(self._lookahead_ns(then_steps)))
-
-    def _wait(
-        self,
-        tag: int,
-        count: int,
-        until_ns: int,
-        describe: Callable[[], str],
-        lookahead_ns: int,
-        *,
-        patient: bool = False,
-    ) -> None:
-        """Wait until ``count`` more messages have arrived, or until the time ``until_ns``.
-
-        Only messages that are marked with the number ``tag`` are counted. The node handles all messages that
-        arrive, and logs the duration as waiting time. ``Communicator.wait`` describes the other arguments.
-
-        Raises:
-            TimeIsUp: The job stops because it has reached its target, so the messages may never come.
-        """
-        if self._communicator.stopped:
-            raise TimeIsUp
-        start_ns = self._now()
-        with self._evaluator.hide_averagings() if self._requests.rule is not None else nullcontext():
-            arrived = self._communicator.wait(
-                tag=tag,
-                count=count,
-                until_ns=until_ns,
-                lookahead_ns=lookahead_ns,
-                describe=describe,
-                patient=patient,
-            )
-        self._accept(arrived)
-        self._wait_ns += self._now() - start_ns
-
-    def _drain_lost_nodes(self) -> frozenset[int]:
-        """Handle all messages that have arrived, then return the failed nodes that are no longer awaited.
-
-        The order matters: once the caller stops expecting messages from a failed node, no such message may
-        turn up later.
-        """
-        while (lost := self.lost) != self._drained_lost_nodes:
-            self._accept(self._communicator.collect(0))
-            self._drained_lost_nodes = lost
-        return lost
-
-    def _describe_missing(self, t: int, expected: Sequence[Key]) -> str:
-        """Describe, for an error message, which expected messages of round ``t`` have not arrived."""
-        missing = self.inqueue.missing(t, expected)
-        senders = sorted({sender for sender, _ in missing})
-        return f"{missing.total()} messages of round {t} from nodes {', '.join(map(str, senders))}"
+        self._accept(self._communicator.collect(self._clock.lookahead_ns(then_steps)))
 
     def _accept(self, messages: Iterable[Message]) -> None:
         """Put each arrived message into the receive queue, unless it needs special handling.
@@ -1321,7 +1101,7 @@ class Node:
             WireError: The sender of a message splits its model into fragments differently.
         """
         fragment_map = self._model.fragment_map
-        counts_bytes = self._is_evaluated_server
+        counts_bytes = self._round_log.counts_bytes
         for message in messages:
             kind = message.kind
             if kind is _MODEL_REPLY:
@@ -1341,13 +1121,7 @@ class Node:
             else:
                 self.inqueue.put(message)
                 if counts_bytes:
-                    self._received_bytes += self._communicator.payload_bytes(message)
-
-
-def _set_attribute(root: object, path: str, value: Any) -> None:
-    """Set the attribute of ``root`` at the dotted ``path`` to ``value``."""
-    owner, _, name = path.rpartition(".")
-    setattr(attrgetter(owner)(root) if owner else root, name, value)
+                    self._round_log.received_bytes += self._communicator.payload_bytes(message)
 
 
 def split_steps(steps: int, parts: int) -> list[int]:

@@ -14,6 +14,7 @@ from decentral.node.communicator import Communicator
 from decentral.node.evaluator import Evaluator
 from decentral.node.live_model import LiveModel
 from decentral.node.request_handler import RequestHandler
+from decentral.node.round_clock import RoundClock
 from decentral.node.round_schedule import TimeIsUp
 from decentral.node.send_timer import SendTimer
 from decentral.training.interfaces import Learner, Resumable
@@ -35,7 +36,8 @@ class Rejoiner:
     Args:
         node: The node that leaves and rejoins.
         model: The node's model.
-        communicator: Provides the clock and sends the requests for a model.
+        communicator: Provides the time and sends the requests for a model.
+        clock: Lets the node's time pass.
         requests: The node's request handler. A node that loses its model also drops its pending request.
         evaluator: Evaluates the node's model.
         timer: Sends the node's periodic messages. It must not send while the node has no model.
@@ -43,10 +45,6 @@ class Rejoiner:
         pace: Says when the node is offline. None if the job has no timeline.
         initial_model: Returns the model with which the node restarts.
         limit_ns: The job's time limit.
-        round_duration_ns: Returns the compute time of a given round.
-        steps_duration_ns: Returns how long a given number of further local steps take at normal speed.
-        idle_until: Lets the node's time pass until a given time.
-        wait: Waits for messages. See ``Node._wait`` for its arguments.
 
     Attributes:
         handled_until_ns: All offline periods that ended by this time have been handled.
@@ -58,6 +56,7 @@ class Rejoiner:
         model: LiveModel,
         communicator: Communicator,
         *,
+        clock: RoundClock,
         requests: RequestHandler,
         evaluator: Evaluator,
         timer: SendTimer,
@@ -65,15 +64,12 @@ class Rejoiner:
         pace: ComputeSchedule | None,
         initial_model: Callable[[], FloatArray] | None,
         limit_ns: int,
-        round_duration_ns: Callable[[int], int],
-        steps_duration_ns: Callable[[int | Fraction], int],
-        idle_until: Callable[[int], None],
-        wait: Callable[[int, int, int, Callable[[], str], int], None],
     ) -> None:
         self._node = node
         self._model = model
         self._communicator = communicator
         self._now = communicator.now_ns
+        self._clock = clock
         self._requests = requests
         self._evaluator = evaluator
         self._timer = timer
@@ -81,10 +77,6 @@ class Rejoiner:
         self._pace = pace
         self._initial_model = initial_model
         self._limit_ns = limit_ns
-        self._round_duration_ns = round_duration_ns
-        self._steps_duration_ns = steps_duration_ns
-        self._idle_until = idle_until
-        self._wait = wait
         self._needs_model = False
         self.handled_until_ns = 0
 
@@ -103,7 +95,7 @@ class Rejoiner:
         if steps and self._communicator.stopped:
             raise TimeIsUp
         while self._pace is not None:
-            now_ns, work_ns = self._now(), self._steps_duration_ns(steps)
+            now_ns, work_ns = self._now(), self._clock.next_steps_ns(steps)
             absence = self._pace.first_absence(
                 self.handled_until_ns, now_ns + self._pace.duration_ns(now_ns, work_ns)
             )
@@ -119,7 +111,7 @@ class Rejoiner:
                 self._idle_until_offline(from_ns, until_ns)
                 raise TimeIsUp
             if returns_with != "own":
-                self._idle_until(until_ns)
+                self._clock.idle_until(until_ns)
                 if self._communicator.stopped:
                     raise TimeIsUp
                 self._reset_model()
@@ -136,16 +128,16 @@ class Rejoiner:
         """
         end_ns = min(from_ns, self._limit_ns)
         if until_ns >= INFINITE_NS:
-            self._idle_until(end_ns)
+            self._clock.idle_until(end_ns)
             return
         self._evaluator.stop_privacy_attacks()
         averagings = self._model.averagings
         with self._evaluator.hide_averagings(until_ns=self._limit_ns):
-            self._idle_until(end_ns)
+            self._clock.idle_until(end_ns)
         has_new_model = self._model.averagings != averagings or self._model.would_undo_evaluated_model()
         if has_new_model and self._model.after_training is None and self._requests.rule is None:
             # Such a node gets its final evaluation when it stops, and the curves continue with that model.
-            self._idle_until(self._limit_ns)
+            self._clock.idle_until(self._limit_ns)
 
     def accept_model(self, message: Message) -> None:
         """Adopt the model that a neighbor has sent, unless another neighbor has answered first."""
@@ -186,7 +178,8 @@ class Rejoiner:
         """
         assert self._pace is not None
         node = self._node
-        self._needs_model, timeout_ns = True, MODEL_TIMEOUT_ROUNDS * self._round_duration_ns(node.finished)
+        self._needs_model = True
+        timeout_ns = MODEL_TIMEOUT_ROUNDS * self._clock.round_duration_ns()
         while self._needs_model:
             now_ns = self._now()
             if now_ns >= self._limit_ns or self._communicator.stopped:
@@ -197,7 +190,7 @@ class Rejoiner:
             node.outqueue.count([(partner, request)])
             tag = self._communicator.request(partner, request)
             deadline_ns = min(self._limit_ns, now_ns + timeout_ns)
-            self._wait(tag, 1, deadline_ns, lambda: "the model of another node", 0)
+            self._clock.wait(tag, 1, deadline_ns, lambda: "the model of another node", 0)
             timeout_ns *= 2
         if self._timer.running:  # The node had no model to send while it waited.
             self._timer.skip_until(self._now())

@@ -34,6 +34,7 @@ class RequestHandler:
     Attributes:
         rule: Answers requests to average. None until the algorithm calls ``Node.serve``.
         make_ping_answer: Creates the answer to a ping. None until the algorithm calls ``Node.answer_pings``.
+        serves_model: Whether the node answers the requests of rejoining nodes (``Node.hand_over``).
         last_number: The number of the node's latest request. Requests are counted from 1.
         pending: The request that awaits its answer, or None. It is a plain tuple, because checkpoints store
             it: (partner, sent message, time in nanoseconds, ``LiveModel.averagings`` at that time).
@@ -52,6 +53,7 @@ class RequestHandler:
         self._whole_model = whole_model(node.d)
         self.rule: Rule | None = None
         self.make_ping_answer: Callable[[], Message] | None = None
+        self.serves_model = False
         self.last_number = 0
         self.pending: tuple[int, Message, int, int] | None = None
         self.model_frozen = False

@@ -23,6 +23,7 @@ class SendTimer:
             always online.
 
     Attributes:
+        make_message: Creates the periodic messages. None until ``start`` is called.
         running: Whether ``start`` has been called.
         ticks: The number of periodic messages that have been enqueued or skipped so far.
     """
@@ -31,22 +32,24 @@ class SendTimer:
         self._outqueue = outqueue
         self._pace = pace
         self._period_ns = self._phase_ns = 0
-        self._make_message: Callable[[int], Outgoing]
+        self.make_message: Callable[[int], Outgoing] | None = None
         self.running = False
         self.ticks = 0
 
     def start(self, period_ns: int, phase_ns: int, make_message: Callable[[int], Outgoing]) -> None:
         """Schedule the message ``make_message(i)`` for the time ``phase_ns + i * period_ns``, for all i."""
-        self._period_ns, self._phase_ns, self._make_message = period_ns, phase_ns, make_message
+        self._period_ns = period_ns
+        self._phase_ns = phase_ns
+        self.make_message = make_message
         self.running = True
 
     def enqueue_until(self, until_ns: int) -> None:
         """Enqueue all periodic messages that are due up to ``until_ns``, created from the current model."""
-        if not self.running:
+        if self.make_message is None:
             return
         while (at_ns := self._phase_ns + self.ticks * self._period_ns) <= until_ns:
             if self._pace is None or not self._pace.away_ns(at_ns, at_ns + 1):
-                self._outqueue.put([self._make_message(self.ticks)], role=Role.LATEST, at_ns=at_ns)
+                self._outqueue.put([self.make_message(self.ticks)], role=Role.LATEST, at_ns=at_ns)
             self.ticks += 1
 
     def skip_until(self, until_ns: int) -> None:

@@ -6,7 +6,6 @@ import shutil
 import sys
 import traceback
 from contextlib import suppress
-from operator import attrgetter
 from types import FrameType
 
 import numpy as np
@@ -24,17 +23,8 @@ DISK_IS_SHORT = "the disk has too little free space"
 _SPARE_MODELS = 16
 """A node copies its state only if the free memory could hold this many of its models."""
 _LARGE_MODEL_BYTES = 1 << 20
-_NODE_ROOTS = {
-    "the attack": "_communicator._combine_models",
-    "the rule of node.serve": "_requests.rule",
-    "the function of node.answer_pings": "_requests.make_ping_answer",
-    "the function of node.every": "_timer._make_message",
-    "the fragment map": "_model.fragment_map",
-    "a call of node.hand_over": "_serves_model",
-}
-"""The attributes of a node that the user's code sets and that checkpoints do not save."""
 
-LATE_NODE_ATTRIBUTES = ("age", "peers", "label_counts", "_kept_defaults", "_received_bytes")
+LATE_NODE_ATTRIBUTES = ("age", "peers", "label_counts")
 """The attributes that a node itself may add after its construction. They are not the user's state."""
 
 
@@ -95,10 +85,7 @@ class _Guard:
     def _list_roots(self) -> dict[str, object]:
         """Return the objects through which the user's code can keep state, apart from its own variables."""
         node = self._participant.node
-        roots: dict[str, object] = {"the algorithm": self._participant.algorithm}
-        for name, path in _NODE_ROOTS.items():
-            with suppress(AttributeError):
-                roots[name] = attrgetter(path)(node)
+        roots = {"the algorithm": self._participant.algorithm, **node.list_unsaved()}
         if "peers" in vars(node) and not np.array_equal(node.peers, node.partners(None)):
             roots["node.peers"] = node.peers
         added = {name: value for name, value in vars(node).items() if name not in self._own_attributes}

@@ -361,16 +361,12 @@ def find_in_job(monkeypatch, tmp_path):
         watch = HiddenStateWatch(
             roots=lambda: {
                 "the algorithm": algorithm,
-                "the rule of node.serve": node._requests.rule,
-                "the function of node.answer_pings": node._requests.make_ping_answer,
-                "the function of node.every": getattr(node._timer, "_make_message", None),
-                "the fragment map": node._model.fragment_map,
-                "a call of node.hand_over": node._serves_model,
+                **node.list_unsaved(),
                 "node.peers": changed_peers(node),
                 **{f"node.{name}": value for name, value in vars(node).items() if name not in own_names},
             },
             saved=lambda: (node, node.x, node.whole, node.inqueue, node.outqueue, node.traffic),
-            kept=node._kept,
+            kept=node.keep(),
         )
         watch.start(frames)
         for t in original_rounds(node):

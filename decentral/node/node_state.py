@@ -1,0 +1,154 @@
+"""Save a node's state for a checkpoint, and restore it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from operator import attrgetter
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+from decentral.errors import RunFailed
+from decentral.node.byzantine import EavesdroppingCommunicator
+from decentral.node.communicator import Communicator
+from decentral.node.evaluator import Evaluator
+from decentral.node.final_average import FinalAverager
+from decentral.node.live_model import LiveModel
+from decentral.node.local_steps import LocalSteps
+from decentral.node.rejoin import Rejoiner
+from decentral.node.request_handler import RequestHandler
+from decentral.node.round_clock import RoundClock
+from decentral.node.round_log import RoundLog
+from decentral.node.send_timer import SendTimer
+from decentral.state import snapshot
+from decentral.training.interfaces import Learner, Resumable
+
+if TYPE_CHECKING:
+    from decentral.node.node import Node
+
+_SAVED = {
+    "_round": "clock.round",
+    "_train_loss": "steps.train_loss",
+    "_requests": "requests.last_number",
+    "_asked": "requests.pending",
+    "_ticks": "timer.ticks",
+    "_next_test_ns": "evaluator.next_point_ns",
+    "_scored": "evaluator.evaluated_averagings",
+    "_seen_ns": "rejoiner.handled_until_ns",
+    "_merging": "requests.model_frozen",
+    "_merged": "final_averager.received",
+    "age": "node.age",
+}
+"""Maps each checkpoint key to the attribute that is stored under it. The paths start at a ``NodeState``.
+
+The keys are part of the checkpoint format and must not change (tests/released/checkpoint_keys.toml).
+"""
+_SAVED_IF_SET = {
+    "_unused_messages": ("evaluator.has_unused_messages", False),
+    "_unused_count": ("round_log.unused_count", 0),
+    "_unused_round_sum": ("round_log.unused_round_sum", 0),
+    "_idle_rounds": ("evaluator.idle_rounds", 0),
+    "_received_bytes": ("round_log.received_bytes", 0),
+    "_repaired_variances": ("model.statistics.was_repaired", False),
+    # A resumed node must repeat its requests to the timekeeper exactly, so it keeps the checkpoint's rule.
+    "_sends_any_time": ("sends_any_time", False),
+}
+"""Like ``_SAVED``, but with a default. A key is stored only if its value differs, which is rare."""
+_get_saved = attrgetter(*_SAVED.values())
+_get_saved_if_set = attrgetter(*(path for path, _ in _SAVED_IF_SET.values()))
+
+
+@dataclass(eq=False, repr=False, kw_only=True)
+class NodeState:
+    """The parts of ``node`` that have a state.
+
+    Attributes:
+        sends_any_time: Whether the algorithm may send right after it has received.
+        kept: The variables that the algorithm has declared with ``Node.keep``.
+        kept_defaults: The values of the variables that a checkpoint lacks.
+    """
+
+    node: Node
+    model: LiveModel
+    learner: Learner
+    communicator: Communicator
+    clock: RoundClock
+    round_log: RoundLog
+    steps: LocalSteps
+    evaluator: Evaluator
+    requests: RequestHandler
+    timer: SendTimer
+    rejoiner: Rejoiner
+    final_averager: FinalAverager
+    sends_any_time: bool
+    kept: SimpleNamespace = field(default_factory=SimpleNamespace)
+    kept_defaults: Mapping[str, Any] = field(default_factory=dict)
+
+    def save(self) -> dict[str, Any]:
+        """Return a copy of the state."""
+        assert isinstance(self.learner, Resumable), "decentral.launch.worker.workload refuses other learners"
+        optional = zip(_SAVED_IF_SET, _get_saved_if_set(self), strict=True)
+        return dict(zip(_SAVED, _get_saved(self), strict=True)) | {
+            **{key: value for key, value in optional if value},
+            **self.steps.state(),
+            "x": self.model.save_whole(),
+            "model": self.model.state(),
+            "learner": self.learner.state(),
+            "kept": snapshot(vars(self.kept), self.model.copies_messages),
+            "inqueue": self.node.inqueue.state(),
+            "traffic": self.node.traffic.state(),
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Restore the node from the result of ``save``.
+
+        Raises:
+            RunFailed: The algorithm passed other names to ``keep`` than the checkpoint contains.
+        """
+        assert isinstance(self.learner, Resumable), "decentral.launch.worker.workload refuses other learners"
+        kept = vars(self.kept)
+        saved = {**self.kept_defaults, **state["kept"]}
+        if kept.keys() != saved.keys():
+            raise RunFailed(
+                f"node {self.node.id} was resumed and its algorithm keeps {', '.join(kept) or 'nothing'}, "
+                f"but the checkpoint contains {', '.join(state['kept']) or 'nothing'}; resume with the "
+                "algorithm that wrote the checkpoint"
+            )
+        kept.update(snapshot(saved, copies_messages=True) if self.model.copies_messages else saved)
+        for key, path in _SAVED.items():
+            _set_attribute(self, path, state[key])
+        for key, (path, default) in _SAVED_IF_SET.items():
+            _set_attribute(self, path, state.get(key, default))
+        self.communicator.set_tentative_lookahead(self.sends_any_time)
+        self.node.whole[:] = state["x"]
+        self.model.restore(state["model"])
+        self.model.clear_cache()
+        try:
+            self.learner.restore(state["learner"])
+        except (KeyError, TypeError, ValueError) as error:
+            error.add_note(
+                'The optimizer state of the checkpoint does not fit. With train.device = "auto", resume the '
+                "job on the kind of device that it started on."
+            )
+            raise
+        self.steps.restore(state)
+        self.node.inqueue.restore(state["inqueue"])
+        self.node.traffic.restore(state["traffic"])
+
+    def list_unsaved(self) -> dict[str, object]:
+        """Return what the user's code has given the node and no checkpoint saves, by a name for messages."""
+        sender: object = self.communicator
+        return {
+            "the attack": sender.combine_models if isinstance(sender, EavesdroppingCommunicator) else None,
+            "the rule of node.serve": self.requests.rule,
+            "the function of node.answer_pings": self.requests.make_ping_answer,
+            "the function of node.every": self.timer.make_message,
+            "the fragment map": self.model.fragment_map,
+            "a call of node.hand_over": self.requests.serves_model,
+        }
+
+
+def _set_attribute(root: object, path: str, value: Any) -> None:
+    """Set the attribute of ``root`` at the dotted ``path`` to ``value``."""
+    owner, _, name = path.rpartition(".")
+    setattr(attrgetter(owner)(root) if owner else root, name, value)

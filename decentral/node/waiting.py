@@ -1,0 +1,119 @@
+"""Block an algorithm until its messages have arrived, or until a pause has ended."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from decentral import INFINITE_NS
+from decentral.messages import ANY_TAG, Message
+from decentral.node.availability import Availability
+from decentral.node.communicator import Communicator
+from decentral.node.queues import Key
+from decentral.node.rejoin import Rejoiner
+from decentral.node.round_clock import RoundClock
+from decentral.node.round_schedule import TimeIsUp
+
+if TYPE_CHECKING:
+    from decentral.node.node import Node
+
+
+class Waiter:
+    """Implements the methods of ``node`` that wait: ``receive``, ``listen`` and ``wait``.
+
+    Args:
+        node: The node that waits.
+        communicator: Provides the time, and says which nodes have failed.
+        clock: Lets the node's time pass.
+        rejoiner: Handles the offline periods that begin during a wait.
+        limit_ns: The job's time limit.
+        availability: Says which nodes are online. Only the server has this information.
+        accept: Handles the messages that have arrived.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        communicator: Communicator,
+        clock: RoundClock,
+        rejoiner: Rejoiner,
+        *,
+        limit_ns: int,
+        availability: Availability | None,
+        accept: Callable[[Iterable[Message]], None],
+    ) -> None:
+        self._node = node
+        self._inqueue = node.inqueue
+        self._communicator = communicator
+        self._now = communicator.now_ns
+        self._clock = clock
+        self._rejoiner = rejoiner
+        self._limit_ns = limit_ns
+        self._availability = availability
+        self._accept = accept
+        self._drained_lost_nodes: frozenset[int] = frozenset()
+
+    def receive(self, t: int, expected: Iterable[Key], then_steps: int | None) -> list[Message]:
+        """Wait for the ``expected`` messages of round ``t``, and return them. See ``Node.receive``."""
+        expected_keys = sorted(expected)
+        while True:
+            expected_keys = self._inqueue.due(t, expected_keys, self._drain_lost_nodes())
+            missing = self._inqueue.count_missing(t, expected_keys)
+            until_ns = self._limit_ns if missing else self._now()
+            describe = partial(self._describe_missing, t, expected_keys)
+            self._clock.wait(t, missing, until_ns, describe, self._clock.lookahead_ns(then_steps))
+            if self._communicator.interrupted:
+                continue
+            time_is_left = self._now() < self._limit_ns
+            # Stop expecting the messages whose senders failed before they delivered the payloads.
+            due = self._inqueue.due(t, expected_keys, self._communicator.losses if time_is_left else ())
+            missing = self._inqueue.count_missing(t, due)
+            # Messages of a later exchange in the same round can end the wait too early.
+            if not (missing and time_is_left):
+                break
+        if missing or self._now() > self._limit_ns:
+            raise TimeIsUp
+        received = self._inqueue.take_expected(t, due)
+        self._rejoiner.wait_until_online(0)  # The node may have lost its model while it waited.
+        return received
+
+    def listen(self, until_ns: int, *, is_client: bool) -> list[Message]:
+        """Wait for messages from any sender, and return the newest. See ``Node.listen``."""
+        if self._availability is not None:
+            until_ns = min(until_ns, self._availability.find_next_change_ns(self._now()))
+        while not self._inqueue.held and self._now() < until_ns:
+            if self._now() >= self._limit_ns:
+                raise TimeIsUp
+            # A client can be idle for the whole job, so its silence is no error.
+            self._clock.wait(ANY_TAG, 1, until_ns, lambda: "any message", 0, patient=is_client)
+            if not is_client and self._communicator.interrupted and not self._communicator.stopped:
+                break
+        return self._inqueue.take_latest(then_steps=0)
+
+    def pause(self, duration_ns: int, *, past_limit: bool) -> None:
+        """Let ``duration_ns`` pass while messages arrive. See ``Node.wait``."""
+        end_ns = self._now() + duration_ns
+        until_ns = end_ns if past_limit else min(end_ns, self._limit_ns)
+        while self._now() < until_ns:  # The wait ends early when a lost node is given up.
+            self._clock.wait(ANY_TAG, INFINITE_NS, until_ns, lambda: "the end of a pause", lookahead_ns=0)
+        if until_ns < end_ns:
+            raise TimeIsUp
+        self._rejoiner.wait_until_online(0)
+
+    def _drain_lost_nodes(self) -> frozenset[int]:
+        """Handle all messages that have arrived, then return the failed nodes that are no longer awaited.
+
+        The order matters: once the caller stops expecting messages from a failed node, no such message may
+        turn up later.
+        """
+        while (lost := self._node.lost) != self._drained_lost_nodes:
+            self._accept(self._communicator.collect(0))
+            self._drained_lost_nodes = lost
+        return lost
+
+    def _describe_missing(self, t: int, expected: Sequence[Key]) -> str:
+        """Describe, for an error message, which expected messages of round ``t`` have not arrived."""
+        missing = self._inqueue.missing(t, expected)
+        senders = sorted({sender for sender, _ in missing})
+        return f"{missing.total()} messages of round {t} from nodes {', '.join(map(str, senders))}"
