@@ -18,7 +18,7 @@ from decentral.errors import format_toml_value
 from decentral.files.event_log import read_last_event
 from decentral.files.names import list_files
 from decentral.results.arm_conditions import Conditions
-from decentral.results.read import Job, StoredRun
+from decentral.results.run_data import Job, StoredRun
 
 _IGNORED_KEYS = (
     *("name", "checkpoint.", "data.legacy_inputs", "train.together", "run.save_models"),

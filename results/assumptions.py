@@ -7,7 +7,7 @@ from collections.abc import Container
 from typing import NamedTuple
 
 from decentral.results.quantities import format_range
-from decentral.results.read import JOB, Run
+from decentral.results.run_data import JOB, Run
 from decentral.results.tables import clock_name
 
 _BOTTLENECKS = {

@@ -12,7 +12,8 @@ from typing import Any, TypeAlias
 from decentral.errors import ConfigError, format_ranges, join_with_and
 from decentral.results.arm_versions import ArmVersion
 from decentral.results.code_versions import describe_code_edits
-from decentral.results.read import Job, Run, StoredRun, open_run, read_logs
+from decentral.results.read import open_run, read_logs
+from decentral.results.run_data import Job, Run, StoredRun
 from decentral.results.scenarios import is_sweep
 from decentral.results.sweeps import TUNING_FOLDER
 

@@ -26,7 +26,7 @@ import pandas as pd
 
 from decentral.results import metrics, statistics
 from decentral.results.columns import TARGET_COLUMNS, list_columns
-from decentral.results.read import JOB, Run
+from decentral.results.run_data import JOB, Run
 from decentral.results.scenarios import group_arms
 from decentral.results.statistics import Estimate, Floats, average_over_seeds
 

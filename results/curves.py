@@ -12,8 +12,9 @@ import pandas as pd
 
 from decentral.errors import ConfigError, format_problem, suggest_choice
 from decentral.results import metrics, recorded
+from decentral.results.evaluations import mark_undefined
 from decentral.results.labels import make_label
-from decentral.results.read import JOB, NODE, RECORDED_PREFIX, Metric, Run, mark_undefined
+from decentral.results.run_data import JOB, NODE, RECORDED_PREFIX, Metric, Run
 from decentral.results.style import metric_label, metric_range, metric_scale, select_complete_rows
 
 _LOGGED_PREFIX = "logged."

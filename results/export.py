@@ -12,8 +12,9 @@ import pandas as pd
 from decentral.files.atomic_write import check_replaceable, make_write_error, write_atomically
 from decentral.probe import can_claim, claim_folder
 from decentral.results.metrics import select_curve_rows, select_last_per_round
-from decentral.results.read import DAMAGED, JOB, RECORDED_PREFIX, Job, Run, read_run
+from decentral.results.read import read_run
 from decentral.results.recorded import join_rounds
+from decentral.results.run_data import DAMAGED, JOB, RECORDED_PREFIX, Job, Run
 
 
 def export_decentralizepy(folder: Path, out: Path) -> list[str]:

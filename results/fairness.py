@@ -6,7 +6,7 @@ from collections import Counter
 
 from decentral.results.arm_conditions import Conditions, Difference, find_differences
 from decentral.results.code_versions import describe_code_edits
-from decentral.results.read import Run
+from decentral.results.run_data import Run
 from decentral.results.scenarios import describe_unequal_grids
 from decentral.results.sweeps import describe_boundary_optima, find_sweep_run, find_tuning_run
 

@@ -32,7 +32,8 @@ from decentral.results.distributions import SAMPLED_NODES, count_in_bins, draw_r
 from decentral.results.labels import escape_mathtext, make_label, make_unique_labels
 from decentral.results.metrics import FAST, SLOW, UNIFORM, UNLIMITED
 from decentral.results.quantities import MB, format_metric_value
-from decentral.results.read import JOB, MAX_DETAILED_NODES, Run, read_class_counts
+from decentral.results.read import read_class_counts
+from decentral.results.run_data import JOB, MAX_DETAILED_NODES, Run
 from decentral.results.statistics import MIN_SEEDS_FOR_CI, estimate_cost
 from decentral.results.style import (
     GRAY,

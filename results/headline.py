@@ -34,7 +34,7 @@ from decentral.results.quantities import (
     Quantity,
     format_metric_value,
 )
-from decentral.results.read import DAMAGED, NODE, Run
+from decentral.results.run_data import DAMAGED, NODE, Run
 from decentral.results.servers import describe_outdated_clients, describe_server_model
 from decentral.results.statistics import MIN_SEEDS_FOR_CI, Floats
 from decentral.results.sweeps import (

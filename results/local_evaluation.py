@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decentral.results.read import Run
+from decentral.results.run_data import Run
 
 
 def list_local_arms(run: Run) -> list[str]:

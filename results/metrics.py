@@ -37,15 +37,8 @@ import numpy.typing as npt
 import pandas as pd
 
 from decentral.results.columns import COLUMNS, list_columns
-from decentral.results.read import (
-    COUNTERS,
-    JOB,
-    LINK_COUNTERS,
-    NODE,
-    Run,
-    forward_fill,
-    forward_fill_in_parts,
-)
+from decentral.results.forward_fill import forward_fill, forward_fill_in_parts
+from decentral.results.run_data import COUNTERS, JOB, LINK_COUNTERS, NODE, Run
 from decentral.results.statistics import (
     MIN_SEEDS_FOR_CI,
     average_over_seeds,

@@ -21,7 +21,8 @@ from decentral.results.fairness import list_warnings
 from decentral.results.labels import choose_fonts
 from decentral.results.local_evaluation import describe_local_evaluation
 from decentral.results.paper_table import TableFormat, format_paper_table
-from decentral.results.read import DAMAGED, Run, read_run
+from decentral.results.read import read_run
+from decentral.results.run_data import DAMAGED, Run
 from decentral.results.servers import describe_server_model
 from decentral.results.style import (
     PaperFigure,

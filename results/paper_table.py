@@ -23,7 +23,7 @@ from decentral.results.fairness import list_warnings
 from decentral.results.local_evaluation import describe_local_evaluation, is_all_local
 from decentral.results.markup import CODE_POINT, escape_latex, escape_markdown
 from decentral.results.quantities import NEVER, format_metric_value
-from decentral.results.read import DAMAGED, Run
+from decentral.results.run_data import DAMAGED, Run
 from decentral.results.scenarios import is_scenario
 from decentral.results.servers import describe_server_model
 from decentral.results.statistics import MIN_SEEDS_FOR_CI

@@ -11,7 +11,7 @@ from decentral.results.compare import select_counted_jobs
 from decentral.results.metrics import LEAKAGE, average_leakage
 from decentral.results.privacy_accountant import describe_guarantees
 from decentral.results.quantities import PERCENT, build_quantities
-from decentral.results.read import JOB, Run
+from decentral.results.run_data import JOB, Run
 from decentral.results.statistics import t_interval
 from decentral.results.style import GRAY, add_arm_legend, iterate_arms, metric_label, metric_scale, new_figure
 from decentral.results.tables import Table, table_from_columns

@@ -11,7 +11,7 @@ import math
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # `decentral validate` uses this module and should not have to import pandas.
-    from decentral.results.read import Run
+    from decentral.results.run_data import Run
 
 _TAIL = 40.0
 """Beyond this many standard deviations, the normal distribution's mass is below the smallest float."""

@@ -11,7 +11,7 @@ import numpy as np
 
 from decentral.results.columns import COLUMNS
 from decentral.results.metrics import list_other_metrics
-from decentral.results.read import Metric, Run
+from decentral.results.run_data import Metric, Run
 from decentral.results.statistics import MIN_SEEDS_FOR_CI, Floats, confidence_interval, estimate_ratio
 
 DASH, MINUS = "\u2013", "\u2212"

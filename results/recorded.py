@@ -12,8 +12,9 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
+from decentral.results.forward_fill import forward_fill_in_parts
 from decentral.results.metrics import concat_parts
-from decentral.results.read import JOB, NODE, Run, forward_fill_in_parts
+from decentral.results.run_data import JOB, NODE, Run
 
 _MAX_TIMES = 400
 """The most times at which the curve of an arm is sampled."""

@@ -43,6 +43,7 @@ from decentral.results.headline import (
     explain_headline,
     summarize_for_terminal,
 )
+from decentral.results.job_reader import describe_node_count
 from decentral.results.local_evaluation import describe_local_evaluation, list_local_arms
 from decentral.results.metrics import (
     LEAKAGE,
@@ -53,16 +54,8 @@ from decentral.results.quantities import (
     MINUS,
     build_difference_quantity,
 )
-from decentral.results.read import (
-    DAMAGED,
-    NOT_CHECKED,
-    NOT_TRUSTWORTHY,
-    Job,
-    Problem,
-    Run,
-    describe_node_count,
-    read_run,
-)
+from decentral.results.read import read_run
+from decentral.results.run_data import DAMAGED, NOT_CHECKED, NOT_TRUSTWORTHY, Job, Problem, Run
 from decentral.results.servers import (
     describe_outdated_clients,
     describe_server_model,

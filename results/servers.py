@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from decentral.results.read import JOB, NODE, Run
+from decentral.results.run_data import JOB, NODE, Run
 
 
 def describe_server_model(run: Run) -> str:

@@ -26,7 +26,7 @@ from matplotlib.ticker import MaxNLocator
 from decentral.results.labels import FONT, choose_fonts, display_width, escape_mathtext, make_unique_labels
 from decentral.results.metrics import select_curve_rows
 from decentral.results.periods import describe_changes
-from decentral.results.read import Run
+from decentral.results.run_data import Run
 from decentral.results.statistics import average_over_seeds
 
 Format: TypeAlias = Literal["png", "pdf", "svg"]

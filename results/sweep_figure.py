@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 from decentral.results.labels import make_label, make_unique_labels
 from decentral.results.metrics import list_cut_off_arms
 from decentral.results.quantities import format_metric_value
-from decentral.results.read import Run
+from decentral.results.run_data import Run
 from decentral.results.statistics import estimate_cost, find_leader, t_interval
 from decentral.results.style import (
     add_arm_legend,

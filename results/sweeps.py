@@ -26,7 +26,8 @@ from decentral.results.metrics import (
     list_cut_off_arms,
 )
 from decentral.results.quantities import DASH, SECONDS, build_quantities, format_metric_value, format_ratio
-from decentral.results.read import JOB, Run, read_run
+from decentral.results.read import read_run
+from decentral.results.run_data import JOB, Run
 from decentral.results.scenarios import (
     describe_unequal_grids,
     group_arms,

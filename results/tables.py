@@ -68,7 +68,7 @@ from decentral.results.quantities import (
     format_ratio,
     format_scaled,
 )
-from decentral.results.read import DROPS, JOB, NODE, NOT_TRUSTWORTHY, Run
+from decentral.results.run_data import DROPS, JOB, NODE, NOT_TRUSTWORTHY, Run
 from decentral.results.statistics import MIN_SEEDS_FOR_CI, estimate_sampling_error
 from decentral.results.winners import find_winning_cells
 

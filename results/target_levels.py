@@ -10,7 +10,7 @@ import pandas as pd
 from matplotlib.ticker import MaxNLocator
 
 from decentral.results.metrics import find_target, trace_mean_curves
-from decentral.results.read import Run
+from decentral.results.run_data import Run
 from decentral.results.statistics import Floats, estimate_cost, find_leader
 
 

@@ -11,7 +11,7 @@ from matplotlib.patches import Patch
 
 from decentral.results import metrics
 from decentral.results.quantities import DASH
-from decentral.results.read import DROPS, JOB, NODE, Job, Run
+from decentral.results.run_data import DROPS, JOB, NODE, Job, Run
 from decentral.results.style import add_patch_legend, assign_run_styles, new_figure
 
 MAX_ARMS = 60

@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from decentral.results.read import JOB, NODE, Run
+from decentral.results.run_data import JOB, NODE, Run
 from decentral.results.style import add_patch_legend, assign_run_styles, new_figure
 from decentral.results.tables import time_label
 

@@ -13,8 +13,9 @@ import pandas as pd
 from matplotlib.colors import is_color_like, to_hex
 
 from decentral.errors import ConfigError, format_problem
+from decentral.results.evaluations import hide_diverged, mark_undefined
 from decentral.results.metrics import find_metric_columns
-from decentral.results.read import Metric, Run, hide_diverged, mark_undefined
+from decentral.results.run_data import Metric, Run
 from decentral.results.scenarios import map_base_arms
 from decentral.results.sweeps import find_tuning_run
 

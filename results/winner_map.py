@@ -17,7 +17,7 @@ from decentral.results import statistics
 from decentral.results.assumptions import find_durations
 from decentral.results.labels import make_label
 from decentral.results.metrics import find_target, list_cut_off_arms
-from decentral.results.read import Run
+from decentral.results.run_data import Run
 from decentral.results.scenarios import is_scenario
 from decentral.results.style import ArmStyle, assign_styles, new_figure
 from decentral.results.sweep_figure import format_entry_label, format_ticks, list_tried_values

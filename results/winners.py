@@ -21,7 +21,7 @@ from decentral.results.compare import (
     select_counted_jobs,
     summarize_jobs,
 )
-from decentral.results.read import NOT_TRUSTWORTHY, Run
+from decentral.results.run_data import NOT_TRUSTWORTHY, Run
 from decentral.results.scenarios import group_arms, is_sweep, map_base_arms
 from decentral.results.statistics import Floats
 

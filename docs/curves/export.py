@@ -21,7 +21,8 @@ from decentral.results.metrics import (
     join_averaged_model,
     select_final_rows,
 )
-from decentral.results.read import Job, Run, read_run
+from decentral.results.read import read_run
+from decentral.results.run_data import Job, Run
 
 JOB = ["arm", "seed"]
 COLUMNS = ["time_s", "round", "final", "samples", "node_avg", "node_std", "worst", "best", "avg_model"]

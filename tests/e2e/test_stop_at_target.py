@@ -23,8 +23,9 @@ from decentral.results.compare import STOPPED, build_summary, compare_pairs
 from decentral.results.headline import summarize_for_terminal
 from decentral.results.metrics import time_to_target, traffic_to_target
 from decentral.results.paper_table import format_paper_table
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
 from decentral.results.report import render_report
+from decentral.results.run_data import Run
 
 TARGET = 2.5
 EXPERIMENT = f"""

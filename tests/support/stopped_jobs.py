@@ -15,7 +15,8 @@ from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.plan.compose import compose_job
 from decentral.results.metrics import traffic_to_target
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
+from decentral.results.run_data import Run
 from tests.support import harness, resumed_runs
 from tests.support.harness import events
 

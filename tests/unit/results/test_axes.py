@@ -13,8 +13,9 @@ from matplotlib.figure import Figure
 from decentral.results import figures
 from decentral.results.figures import plots
 from decentral.results.quantities import DASH
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
 from decentral.results.report import list_facts
+from decentral.results.run_data import Run
 from decentral.results.style import compute_limits
 from decentral.results.tables import clock_name, flatten_settings, list_provenance, time_label
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun

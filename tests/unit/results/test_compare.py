@@ -23,8 +23,9 @@ from decentral.results.compare import (
 )
 from decentral.results.notebook import Results
 from decentral.results.quantities import DASH, Quantity
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
 from decentral.results.report import build_paired_table, render_report
+from decentral.results.run_data import Run
 from decentral.results.tables import Cell, build_terminal_table
 from decentral.results.winners import find_best_arms
 from tests.support import evaluation_times

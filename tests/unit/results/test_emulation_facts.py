@@ -9,8 +9,9 @@ import pytest
 from typer.testing import CliRunner
 
 from decentral.launch.cli import app
-from decentral.results.read import NOT_TRUSTWORTHY, read_run
+from decentral.results.read import read_run
 from decentral.results.report import render_report
+from decentral.results.run_data import NOT_TRUSTWORTHY
 from decentral.results.tables import (
     build_emulation_table,
     build_terminal_table,

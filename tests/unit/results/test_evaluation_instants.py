@@ -20,7 +20,8 @@ from decentral.results.metrics import (
     time_to_target,
 )
 from decentral.results.notebook import Results
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
+from decentral.results.run_data import Run
 from decentral.results.style import PALETTE
 from tests.support.evaluation_times import rewrite_with_common_instants
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit, write_lines

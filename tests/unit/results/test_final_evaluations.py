@@ -10,7 +10,8 @@ import pytest
 
 from decentral.results.compare import summarize_curves
 from decentral.results.metrics import traffic_to_target
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
+from decentral.results.run_data import Run
 from tests.support.synthetic_run import LogEvent, SyntheticArm, SyntheticRun, write_lines
 
 

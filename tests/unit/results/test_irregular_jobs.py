@@ -9,6 +9,10 @@ import pandas as pd
 import pytest
 
 from decentral.results import idle_rounds, read, server_model, servers
+from decentral.results.evaluations import _RoundEndTimes, align_evaluations
+from decentral.results.job_reader import JobReader
+from decentral.results.log_file import read_log
+from decentral.results.run_data import DAMAGED
 from tests.support.hand_made_runs import NAN, assert_columns, make_job, make_network, make_run, make_table
 from tests.support.synthetic_run import write_lines
 
@@ -44,7 +48,7 @@ def write_job(folder, nodes, server=()):
 
 def read_job(folder):
     """Return the job in ``folder`` and a function that builds its table of one kind of event."""
-    reader = read._Reader(folder)
+    reader = JobReader(folder)
     job = reader.read_job(make_job(), {})
     assert reader.problems == []
     return job, partial(reader.build_table, arms=pd.CategoricalDtype(["a"]))
@@ -75,7 +79,7 @@ def test_lost_nodes_have_no_evaluations_and_byzantine_nodes_have_no_loss(tmp_pat
     assert_columns(build_table("away"), node=[1, 1], from_s=[1, 5], until_s=[2, NAN])
 
 
-@pytest.mark.parametrize(("state", "expected"), [("done", read.DAMAGED), ("running", "running")])
+@pytest.mark.parametrize(("state", "expected"), [("done", DAMAGED), ("running", "running")])
 def test_only_a_finished_job_is_damaged_if_its_log_has_no_end(tmp_path, state, expected):
     write_job(tmp_path, [[HEADER, *list_rounds(1)]])
     settings = {"nodes": 1, "run": {"save_models": False}, "train": {}}
@@ -85,13 +89,13 @@ def test_only_a_finished_job_is_damaged_if_its_log_has_no_end(tmp_path, state, e
 
 def test_unknown_schema_version_is_reported(tmp_path):
     write_lines(tmp_path / "log.jsonl", [HEADER | {"v": 99}])
-    (problem,) = read.read_log(tmp_path / "log.jsonl").problems
+    (problem,) = read_log(tmp_path / "log.jsonl").problems
     assert problem.startswith("schema version 99 is unknown")
 
 
 def test_undefined_metrics_are_reported_with_their_consequence(tmp_path):
     rows = [(0, True, True), (1, True, False), (2, True, False), (3, False, False)]
-    reader = read._Reader(tmp_path)
+    reader = JobReader(tmp_path)
     reader.report_undefined(make_table("evaluation", "node undefined left_out", *rows), make_run().metric)
     left_out, sometimes = (problem.what for problem in reader.problems)
     assert "1 of 4 nodes (0): the means include only the other nodes" in left_out
@@ -107,12 +111,12 @@ def test_unfinished_arm_counts_the_rounds_of_the_seed_that_got_furthest():
         "end": make_table("end"),
         "average": make_table("average"),
     }
-    assert_columns(read.align_evaluations(frames)["evaluation"], round=[0, 3, 0, 3], finished=[0, 3, 0, 1])
+    assert_columns(align_evaluations(frames)["evaluation"], round=[0, 3, 0, 3], finished=[0, 3, 0, 1])
 
 
 def test_rounds_grow_at_the_pace_of_the_seeds_that_were_not_stopped():
     rounds = make_table("round", "seed time_s", (1, 1), (1, 2), (1, 3), (2, 2), (2, 4), (2, 6))
-    ends = read._RoundEndTimes.from_rounds(rounds, {1: 2.0})
+    ends = _RoundEndTimes.from_rounds(rounds, {1: 2.0})
     assert ends.mean_rounds_at(pd.Series([0, 1, 2, 3, 4, 6])).tolist() == [0, 1, 2, 2, 3, 4]
 
 

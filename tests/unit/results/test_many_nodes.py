@@ -14,11 +14,14 @@ import pytest
 from matplotlib.figure import Figure
 from matplotlib.patches import StepPatch
 
-from decentral.results import figures, metrics, read, recorded
+from decentral.results import event_table, figures, job_reader, log_file, metrics, recorded
 from decentral.results.distributions import BINS, count_in_bins, sample_nodes
+from decentral.results.forward_fill import forward_fill, forward_fill_in_parts
 from decentral.results.link_table import LinkTable
-from decentral.results.read import NODE, Problem, Run, forward_fill, forward_fill_in_parts, read_log, read_run
+from decentral.results.log_file import read_log
+from decentral.results.read import read_run
 from decentral.results.report import list_problems, render_report
+from decentral.results.run_data import NODE, Problem, Run
 from decentral.results.style import OFFLINE_BINS, new_figure, shade_offline_periods
 from decentral.results.timeline_figure import plot_timeline
 from tests.support.synthetic_run import LogEvent, SyntheticArm, SyntheticRun, edit
@@ -130,7 +133,7 @@ def test_a_full_transfer_log_is_noticed(tmp_path: Path, monkeypatch: pytest.Monk
     events = map(json.loads, (folder / "arm-0/seed-1/network.jsonl").read_text().splitlines())
     ends_s = [event["end_s"] for event in events if event["event"] == "transfer"]
     for limit, expected in ((len(ends_s) + 1, {}), (len(ends_s), {("divshare", 1): max(ends_s)})):
-        monkeypatch.setattr(read, "MAX_RECORDED_TRANSFERS", limit)
+        monkeypatch.setattr(job_reader, "MAX_RECORDED_TRANSFERS", limit)
         assert read_run(folder).network.transfers_until_s == expected
 
 
@@ -188,15 +191,15 @@ def test_small_blocks_give_the_same_tables(tmp_path: Path, monkeypatch: pytest.M
     for path in folder.glob("*/*/nodes/*.jsonl"):
         edit(path, record)
     whole = compute_tables()
-    monkeypatch.setattr(read, "_BLOCK_BYTES", 500)
-    monkeypatch.setattr(read, "_BLOCK_ROWS", 30)
+    monkeypatch.setattr(log_file, "_BLOCK_BYTES", 500)
+    monkeypatch.setattr(event_table, "_BLOCK_ROWS", 30)
     monkeypatch.setattr(forward_fill_in_parts, "__defaults__", (40,))
     for table, expected in zip(compute_tables(), whole, strict=True):
         pd.testing.assert_frame_equal(table, expected, check_exact=True)
 
 
 def test_damage_is_located_across_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read, "_BLOCK_BYTES", 16)
+    monkeypatch.setattr(log_file, "_BLOCK_BYTES", 16)
     path = tmp_path / "log.jsonl"
     path.write_bytes(b'{"v":1,"event":"header"}\n{"event":"a"}\n{"event":"b"}\nbad\n{"event":"c"}\n\n{"eve')
     log = read_log(path)

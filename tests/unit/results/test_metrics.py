@@ -19,7 +19,8 @@ from decentral.results.metrics import (
     sum_traffic,
     t_interval,
 )
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
+from decentral.results.run_data import Run
 from decentral.results.tables import build_terminal_table
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit
 

@@ -18,7 +18,8 @@ from decentral.results.metrics import (
     summarize_staleness,
     summarize_utilization,
 )
-from decentral.results.read import OUTCOMES, Run, read_run
+from decentral.results.read import read_run
+from decentral.results.run_data import OUTCOMES, Run
 from decentral.results.tables import (
     build_outcome_table,
     build_staleness_table,

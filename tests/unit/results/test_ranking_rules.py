@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 from decentral.results import compare, headline, tables, target_levels, winners
-from decentral.results.read import Metric
+from decentral.results.run_data import Metric
 from tests.support.hand_made_runs import (
     INF,
     NAN,

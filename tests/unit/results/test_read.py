@@ -16,10 +16,12 @@ from matplotlib.figure import Figure
 
 from decentral.errors import ConfigError
 from decentral.results.compare import summarize_jobs
+from decentral.results.log_file import read_log
 from decentral.results.metrics import aggregate_evaluations
 from decentral.results.notebook import Results
-from decentral.results.read import FIELDS, Run, read_log, read_run
+from decentral.results.read import read_run
 from decentral.results.report import write_report
+from decentral.results.run_data import FIELDS, Run
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit
 
 TWO_ARMS = SyntheticRun(

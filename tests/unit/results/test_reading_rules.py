@@ -10,17 +10,11 @@ import pandas as pd
 import pytest
 
 from decentral.results import metrics
-from decentral.results.read import (
-    FIELDS,
-    NODE,
-    Job,
-    align_evaluations,
-    forward_fill,
-    forward_fill_in_parts,
-    mark_undefined,
-    read_log,
-    read_run,
-)
+from decentral.results.evaluations import align_evaluations, mark_undefined
+from decentral.results.forward_fill import forward_fill, forward_fill_in_parts
+from decentral.results.log_file import read_log
+from decentral.results.read import read_run
+from decentral.results.run_data import FIELDS, NODE, Job
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit
 
 INF = math.inf
@@ -81,7 +75,7 @@ def test_lost_and_byzantine_nodes_are_not_evaluated(fields, scored, complete):
 )
 @pytest.mark.parametrize("block_bytes", [7, 1000])
 def test_only_damaged_lines_are_skipped(text, rounds, problems, block_bytes, *, tmp_path, monkeypatch):
-    monkeypatch.setattr("decentral.results.read._BLOCK_BYTES", block_bytes)
+    monkeypatch.setattr("decentral.results.log_file._BLOCK_BYTES", block_bytes)
     path = tmp_path / "log.jsonl"
     path.write_text('{"v":1,"event":"header"}\n' + text, encoding="utf-8", newline="\n")
     log = read_log(path)

@@ -22,9 +22,9 @@ from decentral.node.node import Node
 from decentral.results.export import export_decentralizepy
 from decentral.results.figures import list_recorded_plots
 from decentral.results.notebook import Results
-from decentral.results.read import FIELDS
 from decentral.results.recorded import average_by_round, average_by_time
 from decentral.results.report import render_report, write_report
+from decentral.results.run_data import FIELDS
 from decentral.results.style import encode_figure
 from tests.support import harness
 from tests.support.html_pages import Page

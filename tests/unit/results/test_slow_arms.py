@@ -13,8 +13,9 @@ from decentral.results import figures
 from decentral.results.compare import COSTS, compare_arms
 from decentral.results.metrics import find_asynchronous_arms, find_round_ranges, summarize_staleness
 from decentral.results.quantities import DASH
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
 from decentral.results.report import build_comparison_table, build_paired_table, render_report
+from decentral.results.run_data import Run
 from decentral.results.tables import build_emulation_table, build_staleness_table
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 

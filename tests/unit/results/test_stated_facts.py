@@ -18,7 +18,7 @@ from decentral.results import (
 )
 from decentral.results.arm_conditions import Conditions, find_differences
 from decentral.results.quantities import DASH
-from decentral.results.read import Metric
+from decentral.results.run_data import Metric
 from tests.support.hand_made_runs import (
     INF,
     NAN,

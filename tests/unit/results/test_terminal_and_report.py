@@ -9,8 +9,9 @@ import pytest
 
 from decentral.results.compare import compare_arms
 from decentral.results.quantities import MB, SECONDS, build_difference_quantity, build_quantities
-from decentral.results.read import Metric, read_run
+from decentral.results.read import read_run
 from decentral.results.report import render_report
+from decentral.results.run_data import Metric
 from decentral.results.tables import build_terminal_table, describe_topologies, format_result_column
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 

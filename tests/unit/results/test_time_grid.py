@@ -10,7 +10,8 @@ import pandas as pd
 import pytest
 
 from decentral.results.metrics import aggregate_by_time, aggregate_on_grid, build_time_grid
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
+from decentral.results.run_data import Run
 from tests.support.evaluation_times import make_evaluations, with_evaluations
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 

@@ -29,8 +29,9 @@ from decentral.results.metrics import (
     time_to_target,
 )
 from decentral.results.paper_table import format_paper_table
-from decentral.results.read import Metric, Run, read_run
+from decentral.results.read import read_run
 from decentral.results.report import render_report
+from decentral.results.run_data import Metric, Run
 from decentral.results.tables import build_target_table, build_terminal_table, format_target_times
 from decentral.results.target_levels import tabulate_level_times
 from tests.support.evaluation_times import make_evaluations, with_evaluations

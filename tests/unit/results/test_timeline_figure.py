@@ -15,8 +15,9 @@ from matplotlib.figure import Figure
 
 from decentral.results import figures
 from decentral.results.figures import plots
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
 from decentral.results.report import render_report
+from decentral.results.run_data import Run
 from decentral.results.timeline_figure import assign_lanes, merge_spans, plot_timeline, select_nodes
 from tests.support.html_pages import Page
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun

@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 
 from decentral.results import compare, curves, export, metrics, recorded, tables
-from decentral.results.read import JOB, NODE
+from decentral.results.run_data import JOB, NODE
 from tests.support.hand_made_runs import (
     INF,
     NAN,

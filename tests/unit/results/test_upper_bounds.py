@@ -17,8 +17,9 @@ from decentral.results.headline import build_headline, describe_final_results, d
 from decentral.results.metrics import find_target
 from decentral.results.paper_table import format_paper_table
 from decentral.results.quantities import DASH, MINUS
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
 from decentral.results.report import render_report
+from decentral.results.run_data import Run
 from decentral.results.tables import build_target_table, build_traffic_table
 from decentral.results.winners import find_best_arms
 from tests.support.harness import run, write_and_load_experiment

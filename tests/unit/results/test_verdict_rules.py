@@ -15,7 +15,8 @@ import pytest
 from scipy import stats
 
 from decentral.results import compare, fairness, headline, metrics, sweeps, target_levels, winners
-from decentral.results.read import NOT_TRUSTWORTHY, Fidelity, Metric, read_run
+from decentral.results.read import read_run
+from decentral.results.run_data import NOT_TRUSTWORTHY, Fidelity, Metric
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 INF = math.inf

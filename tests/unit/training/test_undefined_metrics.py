@@ -13,8 +13,9 @@ import pytest
 import decentral
 from decentral.errors import ConfigError
 from decentral.launch.python_api import FinishedRun
+from decentral.results.evaluations import mark_undefined
 from decentral.results.metrics import aggregate_nodes, select_curve_rows
-from decentral.results.read import JOB, mark_undefined
+from decentral.results.run_data import JOB
 from decentral.results.tables import build_terminal_table
 
 MODULE = """
