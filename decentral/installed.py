@@ -33,6 +33,11 @@ def is_own_file(file: str | Path) -> bool:
     return any(map(Path(file).is_relative_to, OWN_FOLDERS))
 
 
+def is_user_file(file: str | Path | None) -> bool:
+    """Return whether ``file`` is the user's, which means that it is neither installed nor decentral's own."""
+    return file is not None and not is_installed(file) and not is_own_file(file)
+
+
 def locate_user_code() -> str:
     """Return the file and line of the innermost caller outside decentral, and outside libraries if any."""
     frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]

@@ -84,6 +84,11 @@ class AlgorithmTraits:
     anonymous: bool = False
 
 
+def is_built_in(cls: type) -> bool:
+    """Return whether the algorithm ``cls`` is part of decentral. A user's subclass is not."""
+    return cls.__module__.startswith("decentral.nodes.")
+
+
 def read_traits(algorithm: object, **settings: Any) -> AlgorithmTraits:
     """Return the traits of an algorithm. ``settings`` replace its members of the same names."""
     names = [field.name for field in fields(AlgorithmTraits)]
@@ -92,7 +97,7 @@ def read_traits(algorithm: object, **settings: Any) -> AlgorithmTraits:
     members["irregular_traffic"] = getattr(algorithm, "volume", ...) is None
     cls = algorithm if isinstance(algorithm, type) else type(algorithm)
     if "only_reads_messages" not in vars(cls):
-        members["only_reads_messages"] = cls.__module__.startswith("decentral.nodes.")
+        members["only_reads_messages"] = is_built_in(cls)
     if members.get("run_server") is not None and not members.get("synchronous"):
         members["evaluates_server"] = True
     return AlgorithmTraits(**members | settings)

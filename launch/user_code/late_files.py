@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from decentral.files.atomic_write import make_write_error
-from decentral.installed import OWN_FOLDERS, is_installed
+from decentral.installed import is_user_file
 from decentral.launch.run_folder.code_copies import UserCode
 from decentral.launch.user_code import opened_files
 from decentral.launch.user_code.imports import find_user_locations
@@ -91,7 +91,7 @@ class ReadRecorder:
             return
         self._seen.add(file.path)
         path = Path(file.path)
-        if is_installed(path) or any(map(path.is_relative_to, OWN_FOLDERS)):
+        if not is_user_file(path):
             return
         if (root := _find_root(module)) and Path(file.written_as).is_relative_to(root):
             late = LateFile(module, Path(file.written_as).relative_to(root).as_posix(), checksum_file(path))

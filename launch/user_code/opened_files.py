@@ -17,7 +17,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
 
-from decentral.installed import is_installed, is_own_file
+from decentral.installed import is_installed, is_user_file
 
 
 class OpenedFile(NamedTuple):
@@ -88,7 +88,7 @@ def _record(name: str, flags: int, frame: FrameType | None) -> None:
         return
     if frame.f_code.co_filename.startswith("<frozen importlib"):
         name = source_from_cache(name) if name.endswith(".pyc") else name
-        if name.endswith(".py") and not is_installed(name) and not is_own_file(name):
+        if name.endswith(".py") and is_user_file(name):
             with suppress(OSError):
                 imported_sources[name] = Path(name).read_bytes()
         if _opened and not listeners:  # the module runs again, and may read other files than before

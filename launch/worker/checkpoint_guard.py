@@ -13,6 +13,7 @@ import numpy as np
 from decentral.checkpoint.hidden_state import UNUSUAL_LOOP, HiddenStateWatch
 from decentral.checkpoint.replay_log import ReplayLog
 from decentral.installed import locate_user_code
+from decentral.launch.experiment.algorithm_traits import is_built_in
 from decentral.launch.hosts.requirements import estimate_checkpoint_space
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.worker.workload import Participant, Workload
@@ -51,7 +52,7 @@ class _Guard:
         self._workload = workload
         self._participant = participant
         self._folder = folder
-        self._is_custom = not type(participant.algorithm).__module__.startswith("decentral.nodes.")
+        self._is_custom = not is_built_in(type(participant.algorithm))
         self._has_started = False
         self._watch: HiddenStateWatch | None = None
         world = workload.world

@@ -30,7 +30,7 @@ from decentral.clock.timekeeper import Timekeeper
 from decentral.clock.wall_clock import RealTimeCommunicator, RealTimekeeper
 from decentral.files.event_log import Recorder, Value
 from decentral.fragments import whole_model
-from decentral.launch.experiment.algorithm_traits import read_traits
+from decentral.launch.experiment.algorithm_traits import is_built_in, read_traits
 from decentral.launch.experiment.robust_rules import RobustRule
 from decentral.launch.experiment.run import JobSpec, WorldSpec
 from decentral.launch.experiment.schema import RunSettings
@@ -311,7 +311,7 @@ def build_participant(
         )
     local_steps = workload.learning.steps[-1 if is_server else node]
     algorithm: Algorithm = world.build_algorithm(local_steps)
-    is_custom = not type(algorithm).__module__.startswith("decentral.nodes.")
+    is_custom = not is_built_in(type(algorithm))
     traffic = Counters()
     honest = node not in world.adversaries
     replay_log = client if isinstance(client, ReplayLog) else None

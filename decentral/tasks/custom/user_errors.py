@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from decentral.errors import ConfigError, DecentralError, RunFailed
-from decentral.installed import is_installed, is_own_file
+from decentral.installed import is_user_file
 from decentral.training.losses_and_metrics import MetricFunction
 
 if TYPE_CHECKING:
@@ -29,11 +29,7 @@ def explain_user_errors(problem: str, advice: str) -> Iterator[None]:
     except DecentralError:
         raise
     except Exception as error:
-        frames = [
-            frame
-            for frame in traceback.extract_tb(error.__traceback__)
-            if not is_own_file(frame.filename) and not is_installed(frame.filename)
-        ]
+        frames = [each for each in traceback.extract_tb(error.__traceback__) if is_user_file(each.filename)]
         location = f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""
         cause = f"{type(error).__name__}: {error}".partition("\n")[0]
         if "cuda" in cause and "device" in cause:

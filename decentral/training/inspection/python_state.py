@@ -24,7 +24,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from decentral.installed import is_installed, is_own_file
+from decentral.installed import is_user_file
 from decentral.training.inspection.tracing import Storage, storage_of
 from decentral.training.mixed_devices import OnInputDevice
 from decentral.training.user_generators import (
@@ -359,7 +359,7 @@ class Snapshot:
         elif value_type in (staticmethod, classmethod, property):
             self._follow(path, value.fget if value_type is property else value.__func__)
         elif issubclass(value_type, ModuleType):
-            if _is_users_file(vars(value).get("__file__")):
+            if is_user_file(vars(value).get("__file__")):
                 self._watch_all(value.__name__, vars(value))
         elif issubclass(value_type, type):
             for base in filter(_is_users_class, value.__mro__):
@@ -385,7 +385,7 @@ class Snapshot:
 
     def _explore_function(self, function: FunctionType) -> None:
         code, name = function.__code__, function.__name__
-        if _is_users_file(code.co_filename):
+        if is_user_file(code.co_filename):
             for key in _names_in(code, "LOAD_GLOBAL", "STORE_GLOBAL"):
                 self._watch(key, function.__globals__, key)
             for key in _names_in(code, "IMPORT_NAME"):
@@ -436,20 +436,16 @@ def _names_in(code: CodeType, *instructions: str) -> list[str]:
     return [*filter(_is_watched, dict.fromkeys(names))]
 
 
-def _is_users_file(file: str | None) -> bool:
-    return file is not None and not is_installed(file) and not is_own_file(file)
-
-
 def _is_users_class(value_type: type) -> bool:
     """Return whether ``value_type`` is defined in the user's files or notebook."""
-    if value_type.__module__ == "__main__" or _is_users_file(
+    if value_type.__module__ == "__main__" or is_user_file(
         getattr(sys.modules.get(value_type.__module__), "__file__", None)
     ):
         return True
     methods = [each for each in vars(value_type).values() if type(each) is FunctionType]
     # Dataclasses and named tuples have generated methods, whose file is "<string>".
     unknown_module = value_type.__module__ not in sys.modules or value_type.__module__ == "builtins"
-    return unknown_module and any(_is_users_file(each.__code__.co_filename) for each in methods)
+    return unknown_module and any(is_user_file(each.__code__.co_filename) for each in methods)
 
 
 def _holds_settings(value_type: type) -> bool:
