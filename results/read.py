@@ -25,7 +25,6 @@ import pandas as pd
 from decentral.errors import ConfigError
 from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage
-from decentral.files.names import list_files
 from decentral.results.evaluations import hide_diverged, mark_undefined
 from decentral.results.event_table import RECORDED_COLUMN, collect_recorded_fields
 from decentral.results.job_reader import JobReader
@@ -178,11 +177,7 @@ def _check_files(job: Job, folder: Path, entry: Mapping[str, Any], settings: Map
     """
     if job.state != "done" or "lost" not in entry or "save_models" not in settings.get("run", {}):
         return job  # Without the arm's settings and the list of lost nodes, the expected files are unknown.
-    job_folder = folder / entry["folder"]
-    if settings["run"]["save_models"] and not list_files(job_folder / "models", "*.npy"):
-        # People delete all models to save space. The curves and tables need only the logs.
-        settings, entry = {**settings, "run": {"save_models": False}}, {**entry, "checksum": None}
-    damage = find_damage(job_folder, settings, entry)
+    damage = find_damage(folder / entry["folder"], settings, entry, needs_models=False)
     if damage is None:
         return job
     return replace(job, state=DAMAGED, cause=f"{damage}; use decentral resume to run the job again")

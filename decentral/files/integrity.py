@@ -93,13 +93,18 @@ def check_job(
     return JobCheck("; ".join(problems) or None, actual_checksum)
 
 
-def find_damage(folder: Path, arm: Mapping[str, Any], entry: Mapping[str, Any]) -> str | None:
+def find_damage(
+    folder: Path, arm: Mapping[str, Any], entry: Mapping[str, Any], *, needs_models: bool = True
+) -> str | None:
     """Return what is wrong with the files of a finished job, or None if they are intact.
 
     ``folder`` is the job's folder, and ``arm`` holds the settings of its arm. ``entry`` is the job's record
-    in the manifest, the file that lists the status of every job of a run.
+    in the manifest, the file that lists the status of every job of a run. Without ``needs_models``, a job
+    whose models were all deleted is intact if its logs are.
     """
     lost = [loss["node"] for loss in entry.get("lost") or ()]
+    if not needs_models and arm["run"]["save_models"] and lacks_models(folder):
+        return check_job(folder, {**arm, "run": {"save_models": False}}, lost, None).damage
     return check_job(folder, arm, lost, entry.get("checksum")).damage
 
 

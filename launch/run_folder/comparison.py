@@ -13,7 +13,7 @@ import numpy as np
 
 from decentral.errors import ConfigError
 from decentral.files.event_log import read_json
-from decentral.files.integrity import find_damage, lacks_models
+from decentral.files.integrity import find_damage
 from decentral.files.names import list_files
 
 _WALL_CLOCK_FIELDS = {"wall_s", "cpu_s", "total_meta"}
@@ -84,12 +84,10 @@ class _StoredJob:
 
     def find_obstacles(self, side: str) -> Iterator[str]:
         """Yield the reason why the job has no complete results. ``side`` says which run it belongs to."""
-        arm, entry = self.arm, self.entry
-        if arm["run"]["save_models"] and lacks_models(self.folder):  # The logs have the models' checksums.
-            arm, entry = {**arm, "run": {"save_models": False}}, {**entry, "checksum": None}
-        if entry["state"] != "done":
-            yield f"the {side} has not finished (its state is {entry['state']})"
-        elif (damage := find_damage(self.folder, arm, entry)) is not None:
+        if self.entry["state"] != "done":
+            yield f"the {side} has not finished (its state is {self.entry['state']})"
+        # The logs have the models' checksums.
+        elif (damage := find_damage(self.folder, self.arm, self.entry, needs_models=False)) is not None:
             yield f"the {side} is damaged: {damage}"
 
     @property
