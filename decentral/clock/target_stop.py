@@ -25,7 +25,7 @@ from operator import itemgetter
 from typing import Any, ClassVar
 
 from decentral import INFINITE_NS
-from decentral.clock.timekeeper import LogicalProcess, Timekeeper
+from decentral.clock.timekeeper import ALWAYS, DROP_QUEUE, IF_READY, LogicalProcess, Timekeeper
 from decentral.network.links import Links
 from decentral.node.timekeeper_protocol import AdvanceRequest, ScoreReport, TargetReached, TimedScore
 from decentral.state import Stateful
@@ -121,9 +121,9 @@ class StoppingTimekeeper(Timekeeper):
     def _process_event(self, at_ns: int, phase: int, node_id: int, serial: int, detail: Any) -> None:
         if not isinstance(detail, ScoreReport):
             # A node that does not know of the stop must not start to wait, because its senders may be gone.
-            ends_wait = detail is False and node_id in self._uninformed
-            super()._process_event(at_ns, phase, node_id, serial, True if ends_wait else detail)
-            if detail is None and node_id == self._server and self._reached_ns is None:
+            ends_wait = detail is IF_READY and node_id in self._uninformed
+            super()._process_event(at_ns, phase, node_id, serial, ALWAYS if ends_wait else detail)
+            if detail is DROP_QUEUE and node_id == self._server and self._reached_ns is None:
                 self._stop(at_ns, INFINITE_NS)
         elif self._reached_ns is None and self._watch is not None:
             reached_ns = self._watch.add(detail)

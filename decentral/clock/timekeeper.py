@@ -138,9 +138,9 @@ def make_deadlock_error(nodes: Sequence[LogicalProcess]) -> Deadlock:
 
 _CHANGE, _GRANT, _ENQUEUE, _LATE_GRANT, _TIMEOUT = 0, 1, 2, 4, 5
 # The details of events. Checkpoints store these values.
-_CHANGE_NETWORK, _GIVE_UP = True, None
-_DROP_QUEUE = None
-_ALWAYS, _IF_READY = True, False
+CHANGE_NETWORK, GIVE_UP = True, None
+DROP_QUEUE = None
+ALWAYS, IF_READY = True, False
 _NEVER = (INFINITE_NS, 0)
 # Cache the enum members as plain integers, because looking them up would dominate this hot path.
 _LATEST, _REQUEST, _REPLY, _PING = map(int, (Role.LATEST, Role.REQUEST, Role.REPLY, Role.PING))
@@ -149,11 +149,11 @@ _ANSWERED_ROLES, _REPLACEABLE_ROLES = (_REQUEST, _PING), (_LATEST, _PING)
 _Event: TypeAlias = tuple[Any, ...]
 """An entry of the event queue: (time, phase, node, serial, detail). The last two depend on the phase.
 
-* ``_CHANGE``: ``detail`` is ``_CHANGE_NETWORK``, or ``_GIVE_UP`` to stop waiting for a failed node.
+* ``_CHANGE``: ``detail`` is ``CHANGE_NETWORK``, or ``GIVE_UP`` to stop waiting for a failed node.
 * ``_ENQUEUE``: ``serial`` keeps a node's enqueues in order. ``detail`` is the ``Enqueue``, or
-  ``_DROP_QUEUE``. In a job that stops at the target, it can also be a ``ScoreReport``.
-* The other phases: ``serial`` is the node's ``version``. ``detail`` is ``_ALWAYS`` if the request is granted
-  even if messages are missing, and otherwise ``_IF_READY``.
+  ``DROP_QUEUE``. In a job that stops at the target, it can also be a ``ScoreReport``.
+* The other phases: ``serial`` is the node's ``version``. ``detail`` is ``ALWAYS`` if the request is granted
+  even if messages are missing, and otherwise ``IF_READY``.
 """
 
 
@@ -200,7 +200,7 @@ class Timekeeper(Stateful):
         # Network changes share the first phase with giving up on a node, so one test separates both from the
         # frequent events.
         self._event_queue: list[_Event] = [
-            (at_ns, _CHANGE, -1, number, _CHANGE_NETWORK) for number, at_ns in enumerate(links.changes_ns)
+            (at_ns, _CHANGE, -1, number, CHANGE_NETWORK) for number, at_ns in enumerate(links.changes_ns)
         ]
         self._order = 0  # The serial number of the latest enqueue event.
         self._now_ns = 0
@@ -264,7 +264,7 @@ class Timekeeper(Stateful):
             wake_ns = max(request.wake_ns, min(until_ns, self._limit_ns))
             node.advance_request = request._replace(wake_ns=wake_ns)
             if node.waiting:
-                timeouts[request.wake_ns, _GRANT, node_id, node.version, _ALWAYS] = wake_ns
+                timeouts[request.wake_ns, _GRANT, node_id, node.version, ALWAYS] = wake_ns
         for index, event in enumerate(self._event_queue):
             if event[1] == _GRANT and event in timeouts:
                 self._event_queue[index] = (timeouts[event], *event[1:])
@@ -290,9 +290,9 @@ class Timekeeper(Stateful):
         node.advance_request = advance_request
         if count:
             self._set_lower_bound(node_id, node, at_ns)
-            heappush(self._event_queue, (at_ns, _GRANT, node_id, node.version, _IF_READY))
+            heappush(self._event_queue, (at_ns, _GRANT, node_id, node.version, IF_READY))
         else:
-            heappush(self._event_queue, (wake_ns, _GRANT, node_id, node.version, _ALWAYS))
+            heappush(self._event_queue, (wake_ns, _GRANT, node_id, node.version, ALWAYS))
             self._set_lower_bound(node_id, node, self._bound_after_grant(wake_ns, lookahead_ns))
 
     def leave(self, node_id: int, at_ns: int, *, drop: bool) -> None:
@@ -308,7 +308,7 @@ class Timekeeper(Stateful):
         self.staying -= 1
         self._end_ns = max(self._end_ns, at_ns)
         if drop:
-            self._schedule_action(at_ns, node_id, _DROP_QUEUE)
+            self._schedule_action(at_ns, node_id, DROP_QUEUE)
         self._set_lower_bound(node_id, node, INFINITE_NS)
 
     def report_scores(self, report: ScoreReport) -> None:
@@ -344,7 +344,7 @@ class Timekeeper(Stateful):
         if not self.over:
             self._end_ns = max(self._end_ns, now_ns)
             self._links.lose_node(now_ns, node_id)
-            heappush(self._event_queue, (until_ns, _CHANGE, node_id, 0, _GIVE_UP))
+            heappush(self._event_queue, (until_ns, _CHANGE, node_id, 0, GIVE_UP))
         return now_ns
 
     def wall_clock_ns(self) -> int | None:
@@ -437,14 +437,14 @@ class Timekeeper(Stateful):
         An event can also end the wait for a failed node. ``_Event`` describes the arguments.
         """
         if phase == _ENQUEUE:
-            if detail is _DROP_QUEUE:
+            if detail is DROP_QUEUE:
                 self._links.stop(at_ns, node_id)
             else:
                 self._nodes[node_id].queue = detail.queue
                 self._links.put(at_ns, node_id, detail.items, queue=detail.queue)
             return
         if phase == _CHANGE:
-            if detail is _CHANGE_NETWORK:
+            if detail is CHANGE_NETWORK:
                 self._links.change(at_ns, [node.queue for node in self._nodes])
             else:
                 self._give_up(at_ns)
@@ -462,7 +462,7 @@ class Timekeeper(Stateful):
             and advance_request.waits_for_round
             and self._links.model.may_deliver_instantly
         )
-        must_wake = detail is _ALWAYS or at_ns >= advance_request.wake_ns
+        must_wake = detail is ALWAYS or at_ns >= advance_request.wake_ns
         is_due = enough or must_wake or node.aware < self._given_up
         if is_due and not is_deferred:
             self._grant(node_id, node, advance_request, at_ns)
@@ -471,7 +471,7 @@ class Timekeeper(Stateful):
         self._set_lower_bound(node_id, node, INFINITE_NS)
         if advance_request.wake_ns < INFINITE_NS:
             wake_phase = _TIMEOUT if is_deferred else _GRANT
-            heappush(self._event_queue, (advance_request.wake_ns, wake_phase, node_id, serial, _ALWAYS))
+            heappush(self._event_queue, (advance_request.wake_ns, wake_phase, node_id, serial, ALWAYS))
 
     def _give_up(self, at_ns: int) -> None:
         """Wake all nodes that wait for messages, so that they can continue without a node that has failed."""
@@ -521,7 +521,7 @@ class Timekeeper(Stateful):
                 node.waiting = False
                 node.version += 1
                 wake_phase = _LATE_GRANT if phase else _GRANT
-                heappush(self._event_queue, (at_ns, wake_phase, node_id, node.version, _ALWAYS))
+                heappush(self._event_queue, (at_ns, wake_phase, node_id, node.version, ALWAYS))
 
     def _enqueue_answer(self, at_ns: int, requester: int, item: MessageInfo) -> None:
         """Start the emulated transfer of a node's answer to the message ``item`` from the node ``requester``.
