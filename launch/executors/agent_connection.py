@@ -20,7 +20,8 @@ from decentral.transport.channels import HEARTBEAT_INTERVAL_S, Connection
 
 _EXIT_TIMEOUT_S = 2.0
 """Seconds to wait for the agent's process to exit after its output has closed."""
-_FLUSH_INTERVAL_S = 0.01
+_FLUSH_INTERVAL_S = 0.005
+"""Seconds between two attempts to send control messages that an agent has not accepted yet."""
 SILENT_AFTER_S = 3 * HEARTBEAT_INTERVAL_S
 """A remote host is shown as silent if nothing has arrived from it for this many seconds."""
 

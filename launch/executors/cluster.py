@@ -37,8 +37,6 @@ from decentral.transport.channels import HEARTBEAT_TIMEOUT_S, send_heartbeats
 
 _POLL_INTERVAL_S = 0.5
 """Seconds between two checks for hosts that have gone silent."""
-_FLUSH_INTERVAL_S = 0.005
-"""Seconds between two attempts to send control messages that an agent has not accepted yet."""
 _TRAINING_NODES_PER_CORE = 4
 """The nodes per core that a host gets if they mostly train. Further jobs wait for the first free host."""
 _MAX_OVERHEAD_OF_LONG_ROUNDS = 0.25
@@ -373,12 +371,8 @@ class ClusterExecutor(Executor):
 
     def _poll(self, display: Progress, interruption: Interruption) -> None:
         connections = [connection for connection in self._connections.values() if not connection.ended]
-        for connection in connections:
-            connection.flush()
-        has_pending = any(connection.pending for connection in connections)
-        ready = wait_readable(
-            [interruption, *connections], _FLUSH_INTERVAL_S if has_pending else _POLL_INTERVAL_S
-        )
+        timeouts_s = [connection.send_more(_POLL_INTERVAL_S) for connection in connections]
+        ready = wait_readable([interruption, *connections], min(timeouts_s, default=_POLL_INTERVAL_S))
         if interruption in ready:
             interruption.drain()
             for loop in self._running.values():
