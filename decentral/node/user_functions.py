@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class UserFunctions:
-    """Implements the methods of ``node`` that take a function of the user's.
+    """Implements the methods of ``node`` that take a custom PyTorch function.
 
     Args:
         node: The node.
@@ -60,10 +60,12 @@ class UserFunctions:
         """Return a handle for the samples of ``source`` that ``indices`` selects, or for all of them."""
         self._get_host()
         count = self._sample_counts[source]
+        if not count and source == "public":
+            raise RunFailed("the experiment has no public samples; set for example data.public_samples = 200")
         if not count:
             raise RunFailed(
-                f"node {self._node.id} has no {source} samples; a server has none of its own, and a setting "
-                "such as data.public_samples = 200 provides public samples"
+                "the server has no training samples; set for example data.public_samples = 200, and call "
+                "public_samples() instead of samples()"
             )
         positions = np.arange(count)
         if indices is None:
@@ -123,8 +125,8 @@ class UserFunctions:
     def _get_host(self) -> FunctionHost:
         if self._host is None:
             raise RunFailed(
-                "the algorithm uses samples, a loss or another PyTorch function of its own; add "
-                "`uses_torch: ClassVar[bool] = True` to its class"
+                "node.compute(), node.samples(), node.public_samples() and node.train(loss=...) need "
+                "PyTorch; add `uses_torch: ClassVar[bool] = True` to the algorithm's class"
             )
         return self._host
 

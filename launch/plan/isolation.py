@@ -111,9 +111,10 @@ def _spawn(arm: Arm, trial: Callable[[], object]) -> bytes:
     """Return the answer of a new interpreter, or no bytes if it has crashed."""
     from decentral.launch.executors.script_objects import dump_script_objects
 
+    folders = [*map(str, imports.list_experiment_folders())]
     try:
-        request = [*map(str, imports.list_experiment_folders())], dump_script_objects([arm]), serialize(trial)
-    except Exception:  # The executor tells the user that other processes cannot run this code.
+        request = folders, dump_script_objects([arm]), serialize(trial)
+    except Exception:  # Pickling the user's objects can raise anything. The executor later reports the cause.
         return _answer(trial)
     inbox = SimpleQueue[tuple[SpawnedChild, Any]]()
     with closing(SpawnedChild(f"{__name__}:serve_trial", inbox, {})) as child:
