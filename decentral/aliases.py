@@ -335,9 +335,14 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
     },
     "launch.run_folder.manifest": {"code": ":get_code_versions", "let_go": ":clear_launcher"},
     "launch.session": {
-        "ENDING_S": ":EXIT_WAIT_S", "SlowScores": ":SlowEvaluationHint",
+        "ENDING_S": "launch.resume:EXIT_WAIT_S", "EXIT_WAIT_S": "launch.resume",
+        "ExecutorName": "launch.run_options", "Extension": "launch.run_options",
         "LONG_JOB_S": "launch.progress.hints", "LONG_S": "launch.progress.hints:LONG_JOB_S",
-        "Unsaved": ":CheckpointHint", "asked_again": ":reload_experiment", "jobs_of": ":create_jobs",
+        "SlowScores": ":SlowEvaluationHint", "Unsaved": ":CheckpointHint",
+        "asked_again": "launch.earlier_run:reload_experiment", "describe_code_changes": "launch.earlier_run",
+        "jobs_of": ":create_jobs", "load_experiment": "launch.earlier_run",
+        "raise_if_running": "launch.earlier_run", "read_job_states": "launch.earlier_run",
+        "reload_experiment": "launch.earlier_run", "resume_run": "launch.resume",
     },
     "launch.theory": {
         "draw": ":plot_theorem", "drawn_contractions": ":measure_contractions",

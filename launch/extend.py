@@ -12,6 +12,13 @@ from typing import Any
 
 from decentral.errors import ConfigError, format_problem
 from decentral.files.atomic_write import make_write_error
+from decentral.launch.earlier_run import (
+    list_resume_warnings,
+    load_experiment,
+    raise_if_running,
+    read_job_states,
+    restore_run,
+)
 from decentral.launch.experiment.document import validate_table
 from decentral.launch.experiment.schema import Experiment, RunSettings, split_sweep_keys
 from decentral.launch.jobs import check_same_data, prepare_resume
@@ -28,17 +35,8 @@ from decentral.launch.run_folder.checkpoints import (
 )
 from decentral.launch.run_folder.folder import TUNING, JobFolder, RunFolder
 from decentral.launch.run_folder.manifest import Job
-from decentral.launch.session import (
-    Extension,
-    RunOptions,
-    create_jobs,
-    list_resume_warnings,
-    load_experiment,
-    raise_if_running,
-    read_job_states,
-    restore_run,
-    run_experiment,
-)
+from decentral.launch.run_options import Extension, RunOptions
+from decentral.launch.session import create_jobs, run_experiment
 from decentral.launch.user_code.late_files import READS_FOLDER
 from decentral.notes import Note
 

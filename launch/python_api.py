@@ -49,8 +49,8 @@ class FinishedRun(Results):
         """
         import numpy as np
 
+        from decentral.launch.earlier_run import reload_experiment
         from decentral.launch.plan.compose import compose_job
-        from decentral.launch.session import reload_experiment
         from decentral.launch.trainers.sample_selection import partition_samples
         from decentral.launch.user_code.imports import isolate_imports
         from decentral.training.task_operations import operations_of
@@ -145,7 +145,8 @@ def run(
     from decentral.launch.progress.display import make_display
     from decentral.launch.run_folder.folder import RunFolder
     from decentral.launch.run_folder.manifest import clear_launcher
-    from decentral.launch.session import RunOptions, run_experiment
+    from decentral.launch.run_options import RunOptions
+    from decentral.launch.session import run_experiment
     from decentral.launch.user_code.imports import isolate_imports
 
     if threading.current_thread() is not threading.main_thread():
@@ -161,9 +162,7 @@ def run(
         if isinstance(experiment, Mapping):
             text = "".join(f"{line}\n" for line in format_entries(_convert(experiment)))
         files = _find_class_files([experiment, set])
-        # Importing it would load torch.
-        if (custom_tasks := sys.modules.get("decentral.tasks.custom.task")) is not None:
-            custom_tasks.forget_inspections()
+        _forget_task_inspections()
         study = load_study_file(path, overrides, seeds, source=text, module_folder=path.parent, reimport=True)
         _check_class_files(files)
         arms = [arms] if isinstance(arms, str) else arms
@@ -208,6 +207,12 @@ def run(
         scope.close()
         if folder is not None:
             clear_launcher(RunFolder(folder))
+
+
+def _forget_task_inspections() -> None:
+    """Let custom tasks be inspected again. Importing their module would load torch, so this does not."""
+    if (custom_tasks := sys.modules.get("decentral.tasks.custom.task")) is not None:
+        custom_tasks.forget_inspections()
 
 
 def _choose_executor(

@@ -11,6 +11,7 @@ from typing import Any
 
 from decentral.errors import ConfigError
 from decentral.files.event_log import read_json
+from decentral.launch.earlier_run import UNTUNED, load_experiment, read_job_states
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.study import build_study
 from decentral.launch.progress.display import Progress
@@ -20,14 +21,8 @@ from decentral.launch.run_folder.comparison import JobComparison, compare_runs
 from decentral.launch.run_folder.folder import TUNING, RunFolder
 from decentral.launch.run_folder.input_files import use_input_copies
 from decentral.launch.run_folder.setup_differences import is_same_version, list_setup_differences
-from decentral.launch.session import (
-    UNTUNED,
-    Repetition,
-    RunOptions,
-    load_experiment,
-    read_job_states,
-    run_experiment,
-)
+from decentral.launch.run_options import Repetition, RunOptions
+from decentral.launch.session import run_experiment
 from decentral.launch.user_code.imports import use_folders
 from decentral.launch.user_code.needed_code import find_class_names, find_package_versions
 from decentral.launch.user_code.opened_files import watch_opened_files

@@ -37,7 +37,7 @@ from decentral.launch.cli.plan_commands import show_plan, show_prediction
 if TYPE_CHECKING:
     from decentral.launch.hosts.hosts import Hosts
     from decentral.launch.progress.display import Progress
-    from decentral.launch.session import RunOptions
+    from decentral.launch.run_options import RunOptions
 
 RESUME_FILE_VARIABLE = "DECENTRAL_RESUME_FILE"
 """The environment variable in which ``launch/cluster.sbatch`` names its ``ResumeFile``."""
@@ -105,8 +105,8 @@ def resume(
 
 def _resume(params: Mapping[str, Any], run: Path, hosts: Hosts | None) -> None:
     """Resume the run with the folder or name ``run``, using the command-line options ``params``."""
+    from decentral.launch.resume import resume_run
     from decentral.launch.run_folder.folder import resolve_run_folder
-    from decentral.launch.session import resume_run
 
     folder = resolve_run_folder(run, Path(params["out"]))
     if params["overrides"]:
@@ -139,7 +139,7 @@ def launch(
     """
     from decentral.launch.progress.display import make_display
     from decentral.launch.run_folder.launcher_files import top_level_folder
-    from decentral.launch.session import RunOptions
+    from decentral.launch.run_options import RunOptions
 
     if params["track"] is not None:
         from decentral.launch.tracking import find_tracker

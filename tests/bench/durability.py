@@ -18,7 +18,8 @@ from unittest.mock import patch
 from decentral.launch import jobs
 from decentral.launch.plan.study import load_study_file
 from decentral.launch.run_folder.manifest import Manifest
-from decentral.launch.session import RunOptions, run_experiment
+from decentral.launch.run_options import RunOptions
+from decentral.launch.session import run_experiment
 from tests.support.harness import SilentDisplay
 
 EXPERIMENT = """

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 
 import decentral
 from decentral.errors import ConfigError, RunFailed
-from decentral.launch import session
+from decentral.launch import executor_setup
 from decentral.launch.cli import app
 from decentral.launch.executors.reconnection import CodeSnapshot
 from decentral.launch.executors.spawned import SpawningExecutor
@@ -29,7 +29,8 @@ from decentral.launch.plan.study import load_study_file
 from decentral.launch.repeat import compare_repetition, repeat_run
 from decentral.launch.run_folder.folder import RunFolder
 from decentral.launch.run_folder.manifest import clear_launcher
-from decentral.launch.session import RunOptions, run_experiment
+from decentral.launch.run_options import RunOptions
+from decentral.launch.session import run_experiment
 from decentral.launch.user_code.imports import use_folders
 from decentral.launch.user_code.needed_code import Inventory
 from decentral.launch.user_code.pinned_sources import pin_sources
@@ -167,7 +168,7 @@ def read_resumed_round(run: Path) -> int:
 def test_edits_reach_neither_the_jobs_nor_a_longer_run(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     options: dict[str, Any] = {"executor": "processes" if place in ("processes", "hosts") else "inline"}
     if place == "spawned":
-        monkeypatch.setattr(session, "_create_inline_executor", SpawningExecutor)
+        monkeypatch.setattr(executor_setup, "_create_inline_executor", SpawningExecutor)
     if place == "hosts":
         lab = Lab(Path("../hosts").resolve(), ROOT, monkeypatch, hidden=False)
         lab.host("h1")

@@ -17,9 +17,9 @@ pytestmark = [pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(600)]
 START = """
 import os, pathlib, sys, threading
 import decentral as dc
-from decentral.launch import session
+from decentral.launch import executor_setup
 from decentral.launch.executors import spawned
-session.count_local_jobs = lambda *_, **__: 2
+executor_setup.count_local_jobs = lambda *_, **__: 2
 
 experiment = {
     "name": "tiny",

@@ -16,7 +16,8 @@ from decentral.launch.extend import extend_run
 from decentral.launch.plan.study import load_study_file
 from decentral.launch.run_folder.folder import JobFolder, RunFolder
 from decentral.launch.run_folder.manifest import clear_launcher
-from decentral.launch.session import RunOptions, run_experiment
+from decentral.launch.run_options import RunOptions
+from decentral.launch.session import run_experiment
 from tests.support.harness import SilentDisplay
 from tests.support.resumed_runs import read_reproducible_output
 

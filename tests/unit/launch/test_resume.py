@@ -21,10 +21,12 @@ from decentral.launch.cli import app
 from decentral.launch.executors import inline
 from decentral.launch.plan.study import load_study_file
 from decentral.launch.progress.display import LIVE_FILE
+from decentral.launch.resume import resume_run
 from decentral.launch.run_folder import checkpoints
 from decentral.launch.run_folder.folder import FolderLock, JobFolder
 from decentral.launch.run_folder.manifest import Job, Launcher, Outcome
-from decentral.launch.session import RunOptions, resume_run, run_experiment
+from decentral.launch.run_options import RunOptions
+from decentral.launch.session import run_experiment
 from tests.support.harness import SilentDisplay
 from tests.support.resumed_runs import read_reproducible_output
 
@@ -63,9 +65,8 @@ RESUME = RunOptions(out=Path(), executor="processes", command=("decentral", "res
 def reports(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     """Record the run folders for which a report is requested. Drawing a real report takes seconds."""
     requested: list[Path] = []
-    monkeypatch.setattr(
-        "decentral.launch.session.reporter", lambda folder, *_: nullcontext(lambda: requested.append(folder))
-    )
+    for name in ("decentral.launch.session.reporter", "decentral.launch.resume.reporter"):
+        monkeypatch.setattr(name, lambda folder, *_: nullcontext(lambda: requested.append(folder)))
     return requested
 
 

@@ -13,12 +13,12 @@ import pytest
 from numpy.random import mtrand
 
 from decentral.errors import ConfigError
+from decentral.launch.earlier_run import load_experiment
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan import sample_notes
 from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import build_study
 from decentral.launch.run_folder.folder import RunFolder
-from decentral.launch.session import load_experiment
 from decentral.launch.trainers.sample_selection import partition_samples, select_validation_samples
 from decentral.training.rng_state import RngScope
 from tests.support.harness import write_and_load_experiment

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 import decentral
 from decentral.launch.cli import app
 from decentral.launch.cli.output import show_comparison, show_summary
-from decentral.launch.session import reporter
+from decentral.launch.report_process import reporter
 from decentral.results import figures
 from decentral.results.figures import plots
 from decentral.results.headline import build_headline, describe_traffic, summarize_for_terminal

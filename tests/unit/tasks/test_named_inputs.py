@@ -10,11 +10,12 @@ from torch import nn
 
 from decentral import task
 from decentral.errors import ConfigError
+from decentral.launch.earlier_run import load_experiment
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.study import build_study
 from decentral.launch.reuse import assign_identities
 from decentral.launch.run_folder.folder import RunFolder
-from decentral.launch.session import create_jobs, load_experiment
+from decentral.launch.session import create_jobs
 from decentral.launch.trainers.local import load_learning
 from decentral.training.interfaces import Sgd
 from tests.support.harness import make_algorithm_arm

@@ -15,9 +15,11 @@ from decentral.errors import ConfigError
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.plan.plan import check_hosts
 from decentral.launch.plan.study import Study, load_study_file
+from decentral.launch.resume import resume_run
 from decentral.launch.run_folder import input_files
 from decentral.launch.run_folder.input_files import replace_job_paths
-from decentral.launch.session import RunOptions, resume_run, run_experiment
+from decentral.launch.run_options import RunOptions
+from decentral.launch.session import run_experiment
 from decentral.launch.trainers.sample_selection import partition_samples
 from tests.support.harness import SilentDisplay
 
@@ -44,7 +46,8 @@ NAMES = ("ring.edges", "rates.json", "rows.npz")
 
 @pytest.fixture(autouse=True)
 def no_reports(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decentral.launch.session.reporter", lambda *_: nullcontext(lambda: None))
+    for name in ("decentral.launch.session.reporter", "decentral.launch.resume.reporter"):
+        monkeypatch.setattr(name, lambda *_: nullcontext(lambda: None))
 
 
 @pytest.fixture

@@ -1,0 +1,168 @@
+"""Load the experiment, code and job states of an earlier run, to resume, extend or repeat the run."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+
+from decentral.errors import (
+    ConfigError,
+)
+from decentral.files.event_log import read_json
+from decentral.launch.experiment.schema import Experiment
+from decentral.launch.progress.display import Progress
+from decentral.launch.progress.watch import RunStatus, read_status
+from decentral.launch.run_folder.experiment_file import read_original_text
+from decentral.launch.run_folder.folder import RunFolder
+from decentral.launch.run_folder.input_files import (
+    use_input_copies,
+)
+from decentral.launch.run_folder.manifest import get_code_versions
+from decentral.launch.run_options import RunOptions
+from decentral.launch.user_code.run_code import RunCode, use_run_code
+from decentral.launch.user_code.user_modules import (
+    find_changed_modules,
+    find_user_modules,
+    make_recorded_importable,
+)
+
+UNTUNED = "files/untuned.json"
+"""The file in the folder of a tuning that has the settings of the whole experiment, like resolved.json."""
+
+
+def raise_if_running(status: RunStatus) -> None:
+    """Raise ``ConfigError`` if the run's launcher is still running."""
+    if not status.is_alive:
+        return
+    process = status.launcher
+    launcher = (
+        "its launcher" if process is None else f"its launcher, pid {process.pid} on host {process.host},"
+    )
+    raise ConfigError(
+        f"{status.folder}: {launcher} is still running; wait until it finishes, or stop it with decentral "
+        f"stop {status.name}"
+    )
+
+
+def load_experiment(folder: RunFolder, name: str = "resolved.json") -> Experiment:
+    """Load the experiment stored in a run folder, with the default values that applied at its start.
+
+    Raises:
+        ConfigError: the file ``name`` is missing or damaged, or comes from a version with different settings.
+    """
+    path = folder.path / name
+    try:
+        content = json.loads(path.read_text(encoding="utf-8"))
+        text = read_original_text(folder)
+        for arm in content["arms"]:
+            # Older runs (commit 4ed473b) lack this key and never compiled.
+            arm["train"].setdefault("compile", False)
+            data = arm["data"]
+            if data:  # Up to commit b7fd7f77, some names in files and tasks had another meaning.
+                data.setdefault("legacy_inputs", True)
+            if data and data["partition"]["name"] == "file" and data["validation"]:
+                # Up to commit a525c882, partition files did not count the validation samples.
+                data["partition"]["settings"].setdefault("numbering", "without_validation")
+            if arm["network"]["name"] == "star":  # Up to a525c882, stragglers had this fixed minimum.
+                star = arm["network"]["settings"]
+                star.setdefault("min_mbps", min(1.0, star["fast_mbps"]) if star["stragglers"] else None)
+        return Experiment.model_validate_json(json.dumps({**content, "source": text}))
+    except OSError as error:
+        raise ConfigError(
+            f"{path}: cannot be read: {error.strerror}; the run cannot be resumed or repeated"
+        ) from error
+    except (ValueError, TypeError, LookupError, AttributeError, ValidationError) as error:
+        raise ConfigError(
+            f"{path}: is damaged, or comes from a version with different settings ({error}); run the "
+            "experiment again"
+        ) from error
+
+
+@contextmanager
+def restore_run(
+    experiment: Experiment, run: Path, options: RunOptions, display: Progress
+) -> Iterator[tuple[Experiment, RunCode | None]]:
+    """Yield ``experiment`` with the input files of the run folder ``run``, and the code that is now in use.
+
+    Raises:
+        ConfigError: a copy is damaged, or a module cannot be used.
+    """
+    manifest = read_json(run / "manifest.json")
+    shared = None if options.hosts is None else run.parent
+    current = options.current_code
+    with use_run_code(run, manifest, experiment.arms, display.show, current=current, shared=shared) as code:
+        yield use_input_copies(experiment, manifest.get("files"), RunFolder(run)), code
+
+
+def list_resume_warnings(
+    manifest: Mapping[str, Any], experiment: Experiment, code: RunCode | None
+) -> list[str]:
+    """Return warnings about what has changed since a run started, and may change its results."""
+    if code is not None:
+        return code.list_warnings() + describe_code_changes(manifest)
+    changed = find_changed_modules(manifest, find_user_modules(experiment.arms))
+    return changed + describe_code_changes(manifest)
+
+
+def reload_experiment(run: Path) -> tuple[Experiment, list[str]]:
+    """Load the experiment of an earlier run, with the run's custom modules and input files.
+
+    Returns:
+        The experiment, and a warning for each custom module that has changed since the run.
+
+    Raises:
+        ConfigError: the stored experiment or one of its input files is damaged.
+    """
+    folder, manifest = RunFolder(run), read_status(run).manifest
+    modules = manifest.get("modules") or {}
+    experiment = load_experiment(folder)
+    make_recorded_importable(experiment.arms, manifest, run)
+    experiment = use_input_copies(experiment, manifest.get("files"), folder)
+    user_modules = find_user_modules(experiment.arms)
+    user_modules = replace(
+        user_modules, modules=tuple(module for module in user_modules.modules if module.name in modules)
+    )
+    return experiment, find_changed_modules(manifest, user_modules)
+
+
+def read_job_states(experiment: Experiment, status: RunStatus) -> dict[tuple[str, int], str]:
+    """Return the state of each job, such as ``done``, from a run's manifest.json, by arm name and seed.
+
+    The result may lack some of the experiment's jobs, because the option ``--part`` runs only a subset of
+    them.
+    """
+    try:
+        states = {(entry["arm"], entry["seed"]): entry["state"] for entry in status.manifest["jobs"]}
+    except (KeyError, TypeError):
+        states = {}
+    expected = [(arm.name, seed) for arm, seed in product(experiment.arms, experiment.seeds)]
+    if not states or list(states) != [job for job in expected if job in states]:
+        raise ConfigError(
+            f"{status.folder}: manifest.json and resolved.json list different jobs; run the experiment again"
+        )
+    return states
+
+
+def describe_code_changes(manifest: Mapping[str, Any]) -> list[str]:
+    """Return warnings about code and package versions that have changed since the run started."""
+    current = get_code_versions()
+    warnings = []
+    old_versions = manifest.get("versions") or {}
+    for name, version in current["versions"].items():
+        if old_versions.get(name) != version:
+            warnings.append(f"{name} is {version}, but the run started with {old_versions.get(name)}")
+    old_git, new_git = manifest.get("git") or {}, current["git"] or {}
+    if old_git.get("commit") != new_git.get("commit"):
+        warnings.append(
+            f"the code is at commit {new_git.get('commit')}, but the run started with {old_git.get('commit')}"
+        )
+    if old_git.get("dirty") or new_git.get("dirty"):
+        warnings.append("the checkout has, or had, uncommitted changes")
+    return warnings

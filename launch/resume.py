@@ -1,0 +1,179 @@
+"""Resume a run: execute its unfinished and damaged jobs in the same run folder."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+
+from decentral.files.integrity import find_damage
+from decentral.launch.earlier_run import (
+    UNTUNED,
+    list_resume_warnings,
+    load_experiment,
+    raise_if_running,
+    read_job_states,
+    restore_run,
+)
+from decentral.launch.executor_setup import (
+    check_code_cache,
+    open_session,
+)
+from decentral.launch.experiment.schema import Experiment
+from decentral.launch.jobs import check_same_data, prepare_resume, restart_damaged
+from decentral.launch.plan.data_checks import check_with_data
+from decentral.launch.plan.engine_choice import (
+    checkpoint_mismatch,
+    choose_engines,
+    fallback_notes,
+)
+from decentral.launch.plan.executor_choice import adapt_executor
+from decentral.launch.plan.memory_plan import measure_footprints
+from decentral.launch.plan.study import build_study
+from decentral.launch.progress.display import Progress
+from decentral.launch.progress.watch import RunStatus, read_status
+from decentral.launch.report_process import reporter
+from decentral.launch.reuse import assign_identities
+from decentral.launch.run_folder.checkpoints import list_checkpoint_numbers
+from decentral.launch.run_folder.folder import TUNING, FolderLock, JobFolder, RunFolder
+from decentral.launch.run_folder.manifest import Manifest
+from decentral.launch.run_options import RunOptions
+from decentral.launch.session import (
+    create_jobs,
+    run_after_tuning,
+    run_and_report,
+    start_tracking,
+)
+from decentral.launch.user_code.needed_code import Inventory
+from decentral.launch.user_code.pinned_sources import pin_sources
+from decentral.notes import Note
+
+EXIT_WAIT_S = 2.0
+"""Seconds to wait for the processes of a just-killed launcher to release the run folder."""
+
+
+def resume_run(run: Path, options: RunOptions, display: Progress) -> Path:
+    """Run the unfinished jobs in the run folder ``run``, write the report and return the folder.
+
+    If the run stopped during hyperparameter tuning, the tuning is completed and the main run follows.
+
+    Raises:
+        ConfigError: ``run`` is not a run folder, is still running, or its stored experiment is damaged.
+        PreflightError: other processes still write to the folder, or this machine does not meet a
+            requirement.
+        RunFailed, Interrupted: the run failed or was interrupted, as in ``run_experiment``.
+    """
+    status = read_status(run)
+    parent = status.folder.resolve().parent
+    if (status.folder / TUNING / "manifest.json").exists():
+        _repair_tuning(status, options, display)
+    if status.folder.name != TUNING or (parent / "manifest.json").exists():
+        return _resume_jobs(status, options, display)
+    tuning_folder = _resume_jobs(status, replace(options, report=False), display)
+    executor, _ = adapt_executor(status.manifest["executor"], options.hosts)
+    options = replace(options, out=parent.parent, executor=executor)
+    stored = load_experiment(RunFolder(parent))
+    with restore_run(stored, tuning_folder, options, display) as (experiment, code):
+        study = build_study(experiment.model_copy(update={"tune": None}))  # The tuning jobs are finished.
+        study = replace(study, experiment=study.experiment.model_copy(update={"tune": experiment.tune}))
+        return run_after_tuning(tuning_folder, study, replace(options, code=code), display)
+
+
+def _repair_tuning(status: RunStatus, options: RunOptions, display: Progress) -> None:
+    """Rerun the jobs with damaged files from the hyperparameter tuning that preceded the main run.
+
+    The tuning is already over, but the main run's report still needs its results.
+    """
+    raise_if_running(status)
+    tuning = read_status(status.folder / TUNING)
+    if tuning.manifest["state"] != "done" or _find_damaged(load_experiment(RunFolder(tuning.folder)), tuning):
+        # Treat the tuning run as ended: its launcher may be a notebook process that is still alive.
+        _resume_jobs(replace(tuning, life="ended"), replace(options, report=False, track=None), display)
+
+
+def _find_damaged(experiment: Experiment, status: RunStatus) -> dict[tuple[str, int], str]:
+    """Find the jobs that are marked as done but have damaged files.
+
+    Returns a description of the damage by arm name and seed.
+    """
+    arms = {arm.name: arm.model_dump() for arm in experiment.arms}
+    return {
+        (entry["arm"], entry["seed"]): damage
+        for entry in status.manifest["jobs"]
+        if entry["state"] == "done"
+        and (damage := find_damage(status.folder / entry["folder"], arms[entry["arm"]], entry)) is not None
+    }
+
+
+def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> Path:
+    """Run the unfinished and damaged jobs in one run folder, and return the folder."""
+    raise_if_running(status)
+    folder = RunFolder(status.folder.resolve())
+    with FolderLock(folder.path, exclusive=True, timeout_s=EXIT_WAIT_S), ExitStack() as stack:
+        experiment = load_experiment(folder)
+        states = read_job_states(experiment, status)
+        damaged = _find_damaged(experiment, status)
+        for (arm, seed), damage in damaged.items():
+            display.show(Note.warning(f"{arm} seed {seed} is damaged and runs again: {damage}"))
+        unfinished = {job for job, state in states.items() if state != "done" or job in damaged}
+        if not unfinished:
+            report_note = "; its report is written again" if options.report else ""
+            display.note(f"{status.name} is complete: nothing is left to run{report_note}")
+            if options.track is not None:
+                start_tracking(folder.path, options.track).close(display)
+            if options.report:
+                with reporter(folder.path) as write_report:
+                    display.brief = write_report()
+            return folder.path
+        restored, code = stack.enter_context(restore_run(experiment, folder.path, options, display))
+        study = build_study(restored)
+        study = replace(study, jobs=[spec for spec in study.jobs if (spec.arm.name, spec.seed) in states])
+        has_checkpoints = any(
+            list_checkpoint_numbers(JobFolder(folder.path / entry["folder"]))
+            for entry in status.manifest["jobs"]
+            if (entry["arm"], entry["seed"]) in unfinished
+        )
+        executor, executor_note = adapt_executor(
+            status.manifest["executor"], options.hosts, resumes_checkpoints=has_checkpoints
+        )
+        display.before_s = status.elapsed_s
+        check_code_cache(study.jobs, display)
+        check_with_data(study, executor)
+        if executor_note is not None:
+            display.note(executor_note)
+        warnings = list_resume_warnings(status.manifest, experiment, code)
+        for warning in warnings:
+            display.show(Note.warning(warning))
+        options = replace(options, out=folder.path, executor=executor)
+        specs = [spec for spec in study.jobs if (spec.arm.name, spec.seed) in unfinished]
+        engines = choose_engines(specs)
+        for arm, note in fallback_notes(engines).items():
+            display.show(Note(f'arm "{arm}": {note}'))
+        entries = status.manifest["jobs"]
+        measured = dict(zip(specs, measure_footprints(specs, engines), strict=True))
+        specs = list(measured.values())
+        all_jobs = create_jobs(
+            [measured.get(spec, spec) for spec in study.jobs], experiment.arms, folder, engines
+        )
+        tasks = {spec.arm.data.name for spec in specs}
+        check_same_data([job for job in all_jobs if job.arm.data.name in tasks], entries, display)
+
+        arms = (load_experiment(folder, UNTUNED) if (folder.path / UNTUNED).exists() else experiment).arms
+        with pin_sources(Inventory(arms).modules), open_session(specs, options, display) as session:
+            jobs = [job for job in all_jobs if (job.arm.name, job.seed) in unfinished]
+            jobs = [
+                restart_damaged(job, display)
+                if (job.arm.name, job.seed) in damaged
+                else prepare_resume(job, entries[job.number].get("identity"), display, checkpoint_mismatch)
+                for job in assign_identities(jobs, session.hosts)
+            ]
+            manifest = Manifest.for_resumed_run(
+                folder,
+                status.manifest | ({} if code is None else code.store(folder.path, arms, all_jobs, jobs)),
+                command=options.command,
+                hosts=session.hosts,
+                unfinished=jobs,
+                warnings=warnings,
+                before_s=status.elapsed_s,
+            )
+            return run_and_report(jobs, manifest, session)
