@@ -42,7 +42,8 @@ class FakeAgent:
         self.facts = {"cores": host.cores or 1, "memory_available": AMPLE_MEMORY}
         self.written: list[Any] = []
         self.write = self.written.append
-        self.flush = self.close_input = lambda: None
+        self.close_input = lambda: None
+        self.send_more = lambda timeout_s: timeout_s
 
     def describe_silence(self) -> str:
         return "has timed out"
