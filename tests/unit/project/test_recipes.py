@@ -18,7 +18,8 @@ from decentral.launch.experiment.document import Draft, built_in_experiments, re
 from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.compose import compose_job
 from decentral.results.figures import plots
-from decentral.results.read import Run, read_run
+from decentral.results.read import read_run
+from decentral.results.run_data import Run
 from decentral.results.sweeps import build_panels, build_sweep_section, find_sweep_run, list_trials
 from tests.support.tiers import mark_exhaustive
 
