@@ -62,18 +62,18 @@ def find_durations(run: Run, arms: Container[str]) -> Durations | None:
     jobs = [job for job in run.jobs if job.arm in arms and (job.arm, job.seed) in run.network.headers]
     if not jobs or not all(job.model_bytes for job in jobs) or clock_name(run).startswith("wall"):
         return None
-    uplinks = run.network.uplinks.fillna({"rate_bps": math.inf, "downlink_bps": math.inf})
-    limits = uplinks.groupby(JOB, observed=True)[["rate_bps", "downlink_bps"]].agg(["min", "max"])
+    uplinks = run.network.uplinks[["rate_bps", "downlink_bps"]].fillna(math.inf).to_numpy()
+    rows_by_job = run.network.uplinks.groupby(JOB, observed=True).indices
     training_s = []
     transfer_s = []
     for job in jobs:
-        if (job.arm, job.seed) not in limits.index:
+        if (job.arm, job.seed) not in rows_by_job:
             return None
         header = run.network.headers[job.arm, job.seed]
-        job_limits = limits.loc[job.arm, job.seed]
-        ranges_bps = [tuple(job_limits["rate_bps"]), header.get("pair_bps", (math.inf, math.inf))]
+        upload_bps, download_bps = uplinks[rows_by_job[job.arm, job.seed]].T
+        ranges_bps = [(upload_bps.min(), upload_bps.max()), header.get("pair_bps", (math.inf, math.inf))]
         if header["contention"] == "both":
-            ranges_bps.append(tuple(job_limits["downlink_bps"]))
+            ranges_bps.append((download_bps.min(), download_bps.max()))
         training_s += header["compute_s"]
         transfer_s += [8 * job.model_bytes / min(ends) for ends in zip(*ranges_bps, strict=True)]
     return Durations((min(training_s), max(training_s)), (min(transfer_s), max(transfer_s)))

@@ -111,7 +111,8 @@ def plot_winner_map(run: Run) -> Figure | None:
         return None
     *panel_entries, y_entry, x_entry = entries
     panels = [
-        dict(zip(panel_entries, values, strict=True)) for values in product(*map(tried.get, panel_entries))
+        dict(zip(panel_entries, values, strict=True))
+        for values in product(*map(tried.__getitem__, panel_entries))
     ]
     if len(panels) > MAX_PANELS:
         return None

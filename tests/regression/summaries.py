@@ -26,6 +26,8 @@ Summary: TypeAlias = dict[str, dict[str, Any]]
 
 WALL_CLOCK = {"wall_s", "cpu_s", "start_unix_s", "run", "host", "pid", "core", "total_meta"}
 """Log fields that differ between two runs of the same experiment (docs/guides/repeat.md)."""
+_IGNORED = {*WALL_CLOCK, "model_bytes"}
+"""The logs of earlier releases lack the model's size, and their results must stay comparable."""
 _FROM_TRAINING = {"train_loss", "model_sha256"}
 _CONTINUOUS_METRICS = {"test_loss", "trained_loss", "consensus", "consensus_squared"}
 _DISCRETE_METRICS = {"test_acc", "trained_acc", "test_backdoor", "membership", "membership_sure", "linked"}
@@ -94,7 +96,7 @@ def _depends_on_rounding(field: str) -> bool:
 def _read_events(path: Path) -> list[dict[str, Any]]:
     lines = path.read_text(encoding="utf-8").splitlines()
     events = [
-        {key: value for key, value in json.loads(line).items() if key not in WALL_CLOCK} for line in lines
+        {key: value for key, value in json.loads(line).items() if key not in _IGNORED} for line in lines
     ]
     if path.name == "metrics.jsonl":  # The observer logs in the order in which models reach it.
         order = ("event", "final", "time_s", "round", "node", "owner")

@@ -55,7 +55,9 @@ def test_the_estimate_for_tcp_is_no_warning_and_is_kept_for_the_report(tmp_path:
 def test_the_result_states_the_assumptions_of_the_network(tmp_path, arms, expected):
     tables = [f'[[arm]]\nname = "arm {index}"\nnetwork = {{ {keys} }}\n' for index, keys in enumerate(arms)]
     lines = run_cli(tmp_path, SLOW_OVER_TCP + "".join(tables))
-    assert sum(line.endswith(expected) for line in lines) == 1
+    (line,) = [line for line in lines if expected in line]
+    # The model has 6,186 parameters of 32 bits, and a link carries 60 Mbit/s.
+    assert line.endswith("A round's training takes 10 ms, and sending one whole model takes 3.3 ms.")
 
 
 @pytest.mark.slow
