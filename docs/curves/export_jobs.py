@@ -1,0 +1,39 @@
+"""Save the result of each job of a run as one CSV file: ``python docs/curves/export_jobs.py RUN NAME``.
+
+The file is docs/curves/NAME.csv. It has the swept or tuned values of each job, and three columns of
+summary.csv: the final metric, and the two evaluations between which the job reached the target.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+import pandas as pd
+
+from decentral.results.compare import summarize_jobs
+from decentral.results.read import read_run
+
+RESULTS = ["seed", "node_avg", "below_target_s", "time_to_target"]
+
+
+def export_jobs(folder: Path, file: Path) -> None:
+    """Write one row for each job of the finished run in ``folder`` into ``file``."""
+    run = read_run(folder)
+    if not run.complete:
+        raise SystemExit(f"{folder} is incomplete; resume it first")
+    rows = []
+    for job in summarize_jobs(run).to_dict("records"):
+        variant = run.resolved["variants"].get(job["arm"], {"arm": job["arm"], "values": {}})
+        rows.append({**{name: job[name] for name in RESULTS}, "arm": variant["arm"], **variant["values"]})
+    table = pd.DataFrame(rows)
+    table = table[[*table.columns.drop(RESULTS), *RESULTS]]
+    table.to_csv(file, index=False, float_format="%.6g", lineterminator="\n")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("run", type=Path, help="the run folder")
+    parser.add_argument("name", help="the name of the file, without .csv")
+    arguments = parser.parse_args()
+    export_jobs(arguments.run, Path(__file__).parent / f"{arguments.name}.csv")
