@@ -134,7 +134,9 @@ def find_tuning_run(run: Run) -> Run | None:
 def is_tuned_per_scenario(run: Run) -> bool:
     """Return whether ``run`` was tuned with ``tune.per_scenario``, so that it sweeps only the scenarios."""
     tuning = find_tuning_run(run)
-    return tuning is not None and not has_hyperparameters(run) and has_hyperparameters(tuning)
+    if tuning is None or not run.resolved["sweep"]:
+        return False
+    return has_hyperparameters(tuning) and not has_hyperparameters(run)
 
 
 @lru_cache(maxsize=1)
