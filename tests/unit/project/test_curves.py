@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 import runpy
+from collections import defaultdict
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 
+import numpy as np
 import pytest
+from scipy.stats import sem, ttest_rel
 
 import decentral
 from decentral.results.read import read_run
@@ -137,3 +141,37 @@ def test_gains_over_both_versions_of_swift_match_their_curves() -> None:
             ratio = float(rows["DivShare"]["node_avg"]) / float(rows[arm]["node_avg"])
             cells.append(f"{100 * (ratio - 1):.1f}")
         assert f"| {' | '.join(cells)} |" in page
+
+
+def test_winner_map_follows_from_the_stored_times() -> None:
+    """Recompute each cell with SciPy's t-test. The SVG file has every drawn line of text in a comment."""
+    cells = defaultdict(lambda: defaultdict(list))
+    for row in read_rows(CURVES / "winner-map.csv"):
+        cell = row["network.contention"], row["network.straggler_factor"], row["network.fast_mbps"]
+        cells[cell][row["arm"]].append((float(row["below_target_s"]), float(row["time_to_target"])))
+    expected = []
+    for times in cells.values():
+        logs = {arm: np.log(bounds) for arm, bounds in times.items()}
+        assert [len(each) for each in logs.values()] == [5] * 5
+        leader, *rivals = sorted(times, key=lambda arm: fmean(high for _, high in times[arm]))
+        tests = {arm: ttest_rel(logs[arm][:, 0], logs[leader][:, 1], alternative="greater") for arm in rivals}
+        tied = [leader, *(arm for arm in rivals if tests[arm].pvalue > 0.025)]
+        if len(tied) == 1:
+            lead = min(np.exp(logs[arm].mean() - logs[leader].mean()) for arm in rivals)
+            expected += [leader, f"{lead:.2f}\N{MULTIPLICATION SIGN}"]
+        else:
+            expected += ["tie:", *tied] if len(tied) <= 3 else [f"tie of {len(tied)} arms"]
+    texts = re.findall(r"<!-- (.*?) -->", (CURVES / "winner-map.svg").read_text(encoding="utf-8"))
+    assert len(cells) == 18
+    assert [text for text in texts if text in expected] == expected
+
+
+def test_movielens_with_long_rounds_matches_the_stored_results() -> None:
+    lines = (ROOT / "docs/results/divshare.md").read_text(encoding="utf-8").replace("**", "").splitlines()
+    results = defaultdict(list)
+    for row in read_rows(CURVES / "movielens-long-rounds.csv"):
+        results[row["arm"]].append(float(row["node_avg"]))
+    assert len(results) == 5
+    for arm, values in results.items():
+        cell = f"{fmean(values):.3f} ± {4.303 * sem(values):.3f} |"
+        assert any(line.startswith(f"| {arm} |") and line.endswith(cell) for line in lines), (arm, cell)
