@@ -41,9 +41,8 @@ class View:
         for arm in (*self.arms, *self.names, *self.colors):
             if arm not in known:
                 raise ConfigError(format_problem("arm", arm, "is unknown", f"use one of {', '.join(known)}"))
-        if (
-            tuning := find_tuning_run(run)
-        ) is not None:  # The tuning keeps the metric by which it has chosen.
+        tuning = find_tuning_run(run)
+        if tuning is not None:  # The tuning keeps the metric by which it has chosen.
             run = replace(run, tuning=_select_arms(tuning, self))
         if self.metric is not None or self.higher_is_better is not None:
             run = _select_metric(run, self.metric or run.metric.name, self.higher_is_better)

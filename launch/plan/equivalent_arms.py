@@ -20,7 +20,7 @@ _ROUNDS, _FRAGMENTS = 3, 4
 
 
 def equivalent_arm_notes(jobs: Sequence[JobSpec]) -> Iterator[str]:
-    """Yield a note for each group of arms that will produce the same models.
+    """Yield notes about the arms that will produce the same models.
 
     ``jobs`` holds one job per arm.
     """
@@ -37,19 +37,26 @@ def equivalent_arm_notes(jobs: Sequence[JobSpec]) -> Iterator[str]:
         reason = f"with these settings {join_with_and(names)} are the same algorithm"
         yield f"{message}: {reason if len(names) > 1 else 'no other setting differs'}"
     plain = [job for job in jobs if _uses_plain_averaging(job.arm) and not find_matrix(job.world.topology)]
+    similar_groups = []
     for arms in _group_arms(
         plain, lambda job: job.arm.model_dump_json(exclude=_IRRELEVANT_KEYS | _COMMUNICATION_KEYS)
     ):
-        for group in _group_arms([job for job in plain if job.arm in arms], _hash_neighbors):
-            if group not in equivalent_groups:
-                message = (
-                    f"arms {join_with_and(format_toml_value(arm.name) for arm in group)} average over the "
-                    "same neighbors"
-                )
-                yield (
-                    f"{message}, so their models are the same after each round, "
-                    "and only time and traffic can differ"
-                )
+        groups = _group_arms([job for job in plain if job.arm in arms], _hash_neighbors)
+        similar_groups += [group for group in groups if group not in equivalent_groups]
+    if similar_groups:
+        yield _describe_same_neighbors(similar_groups)
+
+
+def _describe_same_neighbors(groups: Sequence[Sequence[Arm]]) -> str:
+    """Return one note for all ``groups``, because a sweep repeats a group in each of its scenarios."""
+    names = join_with_and(format_toml_value(arm.name) for arm in groups[0])
+    note = (
+        f"arms {names} average over the same neighbors, so their models are the same after each round, "
+        "and only time and traffic can differ"
+    )
+    if len(groups) > 1:
+        note += f"; the experiment has {len(groups)} such groups of arms"
+    return note
 
 
 def _group_arms(jobs: Iterable[JobSpec], key: Callable[[JobSpec], Hashable]) -> list[list[Arm]]:

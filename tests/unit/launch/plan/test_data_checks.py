@@ -540,6 +540,16 @@ def test_note_if_arms_average_over_the_same_neighbors(tmp_path: Path, arms: list
     assert np.allclose(first, second, rtol=1e-5, atol=1e-5) == noted
 
 
+def test_a_sweep_gets_one_note_about_the_same_neighbors(tmp_path: Path) -> None:
+    text = EQUIVALENCE_BASE.replace("time_limit_s = 48.0", "max_rounds = 6")
+    text += '[sweep]\n"train.lr" = [0.1, 0.2, 0.3]\n'
+    text += f"[[arm]]\nname = 'a'\n{EL}\n{RING}\n"
+    text += f"[[arm]]\nname = 'b'\n{MOSAIC}\n{RING}\nfragments.count = 2\n"
+    notes = study_notes(build_study(write_and_load_experiment(tmp_path, text)), {})
+    (note,) = (note for note in notes if "the same neighbors" in note)
+    assert note.endswith("the experiment has 3 such groups of arms")
+
+
 @pytest.mark.parametrize(
     ("arm", "noted"), [(MOSAIC, True), (f"{MOSAIC}\nfragments.count = 1", False), (EL, False)]
 )
