@@ -35,27 +35,32 @@ lint() {
     check lint-imports
 }
 
-check_types_and_docs() {
-    check mypy
-    NO_MKDOCS_2_WARNING=1 check mkdocs build --strict --site-dir build/site
+report_failures() {
+    ((${#failed[@]} == 0)) || printf '== failed: %s\n' "${failed[@]}"
+    ((${#failed[@]} == 0))
 }
 
 parallel=(-n logical --maxprocesses 8 --dist worksteal)
 
-# check_beside_lab LAB_MARKERS OTHER_MARKERS [ARGUMENTS ...]: run two selections of tests.
-# The tests on emulated hosts spend much of their time waiting, so the other tests run at the same time.
-# The pipe delays the output of the lab tests until the other tests have ended.
+# check_side_by_side LAB_MARKERS OTHER_MARKERS [ARGUMENTS ...]: run mypy, mkdocs and two selections of tests.
+# mypy and mkdocs use one core, and the tests on emulated hosts mostly wait, so the other tests run at the same time.
+# The pipe delays the output of its left side until the other tests have ended.
 # A background job is not an option, because it would ignore Ctrl-C, and so would the runs that it starts.
-check_beside_lab() {
-    local pytest=$bootstrap_venv/bin/pytest lab_markers=$1 other_markers=$2
+check_side_by_side() {
+    local lab_markers=$1 other_markers=$2
     shift 2
-    printf '== pytest without the tests marked alone (after %d s)\n' "$SECONDS"
-    "$pytest" -m "$lab_markers" "$@" 2>&1 | {
-        code=0
-        "$pytest" -m "$other_markers" "$@" "${parallel[@]}" </dev/null || code=$?
+    {
+        failed=()
+        check mypy
+        NO_MKDOCS_2_WARNING=1 check mkdocs build --strict --site-dir build/site
+        check pytest -m "$lab_markers" "$@"
+        report_failures
+    } 2>&1 | {
+        failed=()
+        check pytest -m "$other_markers" "$@" "${parallel[@]}" </dev/null
         cat
-        exit "$code"
-    } || failed+=("pytest without the tests marked alone")
+        report_failures
+    } || failed+=("one of the steps that ran side by side (see above)")
 }
 
 case "$*" in
@@ -64,14 +69,12 @@ case "$*" in
         check pytest -m "not (slow or alone or lab or exhaustive)" "${parallel[@]}"
         ;;
     --slow)
-        check_types_and_docs
-        check_beside_lab "lab and not (alone or exhaustive)" "slow and not (alone or lab or exhaustive)"
+        check_side_by_side "lab and not (alone or exhaustive)" "slow and not (alone or lab or exhaustive)"
         check pytest -m "alone and not exhaustive"
         ;;
     --full)
         lint
-        check_types_and_docs
-        check_beside_lab "lab and not alone" "not (alone or lab)" --hypothesis-profile full
+        check_side_by_side "lab and not alone" "not (alone or lab)" --hypothesis-profile full
         check pytest -m alone --hypothesis-profile full
         ;;
     *)
@@ -81,5 +84,4 @@ case "$*" in
 esac
 
 printf '== the checks took %d s\n' "$SECONDS"
-((${#failed[@]} == 0)) || printf '== failed: %s\n' "${failed[@]}"
-((${#failed[@]} == 0))
+report_failures

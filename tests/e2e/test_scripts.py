@@ -330,28 +330,37 @@ LINTERS = ("ruff", "ruff", "lint-imports")
 
 
 @pytest.mark.parametrize(
-    ("arguments", "checks", "pytest_calls"),
+    ("arguments", "failing", "steps"),
     [
-        ((), LINTERS, [": <-m> <not (slow or alone or lab or exhaustive)>"]),
+        ((), "lint-imports", [*LINTERS, ": <-m> <not (slow or alone or lab or exhaustive)>"]),
         (
             ("--slow",),
-            ("mypy", "mkdocs"),
+            "mkdocs",
             [
                 ": <-m> <slow and not (alone or lab or exhaustive)>",
+                "mypy",
+                "mkdocs",
                 ": <-m> <lab and not (alone or exhaustive)>",
                 ": <-m> <alone and not exhaustive>",
             ],
         ),
         (
             ("--full",),
-            (*LINTERS, "mypy", "mkdocs"),
-            [": <-m> <not (alone or lab)>", ": <-m> <lab and not alone>", ": <-m> <alone>"],
+            "mypy",
+            [
+                *LINTERS,
+                ": <-m> <not (alone or lab)>",
+                "mypy",
+                "mkdocs",
+                ": <-m> <lab and not alone>",
+                ": <-m> <alone>",
+            ],
         ),
-        (("-k", "a name"), LINTERS, ["<-k> <a name>"]),
+        (("-k", "a name"), "lint-imports", [*LINTERS, "<-k> <a name>"]),
     ],
 )
-def test_checks_come_before_tests(
-    checkout: Checkout, arguments: tuple[str, ...], checks: tuple[str, ...], pytest_calls: list[str]
+def test_each_tier_runs_all_its_steps(
+    checkout: Checkout, arguments: tuple[str, ...], failing: str, steps: list[str]
 ) -> None:
     """A failed check fails the script, but the other steps still run.
 
@@ -359,12 +368,12 @@ def test_checks_come_before_tests(
     """
     assert checkout.run(RUN)[0] == 0
     checkout.pop_calls()
-    code, output, _ = checkout.run(CHECK, *arguments, FAILS=checks[-1])
+    code, output, _ = checkout.run(CHECK, *arguments, FAILS=failing)
     assert code == 1
-    assert f"== failed: {checks[-1]}" in output
+    assert f"== failed: {failing}" in output
     lines = [line for line in output.splitlines() if not line.startswith("==")]
-    assert [line.split()[0] for line in lines] == [*checks, *["pytest"] * len(pytest_calls)]
-    assert all(fragment in line for fragment, line in zip(pytest_calls, lines[len(checks) :], strict=True))
+    for step, line in zip(steps, lines, strict=True):
+        assert line.startswith(step) or (line.startswith("pytest") and step in line)
     assert checkout.pop_calls() == ["pip .[dev]"]
     assert checkout.run(CHECK, *arguments)[0] == 0
 
