@@ -46,7 +46,6 @@ from tests.released.store import (
 )
 from tests.support.paths import ROOT
 from tests.support.released_runs import unpack
-from tests.support.tiers import mark_exhaustive
 from tests.support.user_programs import PROGRAM, run_command
 
 pytestmark = pytest.mark.timeout(900)
@@ -58,9 +57,9 @@ RELEASES = {
 }
 """The runs in the archive of each release."""
 RUNS = [(release, name) for release, names in RELEASES.items() for name in names]
-RESUMED_IN_CI = {("4ed473b", "own"), ("a525c882", "all")}
+RESUMED_IN_CI = {("a525c882", "all")}
 if not os.environ.get("DECENTRAL_RELEASED"):  # The runs in that folder cover nearly the same features.
-    RESUMED_IN_CI |= {("4cd385f7", "features"), ("b7fd7f77", "automatic")}
+    RESUMED_IN_CI |= {("4ed473b", "own"), ("4cd385f7", "features"), ("b7fd7f77", "automatic")}
 REPEATED_EXPERIMENTS = {
     ("4cd385f7", "own"),
     ("a525c882", "own"),
@@ -294,7 +293,7 @@ def test_shared_programs_import_only_listed_names() -> None:
 
 @pytest.mark.slow
 @needs_shared
-@pytest.mark.parametrize("release", mark_exhaustive(RELEASES, except_for=("4ed473b", "b7fd7f77")))
+@pytest.mark.parametrize("release", RELEASES)
 def test_a_shared_run_resumes_to_its_checksums(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

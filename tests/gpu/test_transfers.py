@@ -35,7 +35,6 @@ class Killer(ALGORITHM):
 '''
 
 
-@pytest.mark.exhaustive
 def test_optimizers_transfers_memory_and_precision_of_single_learners(machine: Machine) -> None:
     machine.run_python(Path(__file__).with_name("check_training.py"), STRICT_GPU_MB="6")
 
