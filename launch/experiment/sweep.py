@@ -132,7 +132,7 @@ def _expand_sweep(draft: Draft) -> tuple[tuple[Arm, ...], dict[str, Variant], se
     for base, table, grid in zip(draft.arms, draft.tables, grids, strict=True):
         for combination in product(*grid):
             values = {key: value for assignment in combination for key, value in assignment.items()}
-            settings = {**table, "name": _variant_name(base.name, values, draft.sweep)}
+            settings = {**table, "name": name_variant(base.name, values, draft.sweep)}
             for key, value in values.items():
                 settings = merge_tables(settings, nest_value(key.split("."), value))
             arm, arm_problems = validate_arm(settings)
@@ -184,7 +184,7 @@ def name_tuned_arms(experiment: Experiment) -> dict[str, str]:
     names = {}
     for name, variant in experiment.variants.items():
         scenario = {key: value for key, value in variant.values.items() if key in kept_keys}
-        names[name] = _variant_name(variant.arm, scenario, experiment.sweep)
+        names[name] = name_variant(variant.arm, scenario, experiment.sweep)
     return names
 
 
@@ -322,7 +322,7 @@ def _find_validation_problems(arm: Arm) -> Iterator[str]:
         yield format_problem("evaluate.split", "validation", expectation, "remove this key")
 
 
-def _variant_name(arm: str, values: Mapping[str, Any], sweep: Mapping[str, Any]) -> str:
+def name_variant(arm: str, values: Mapping[str, Any], sweep: Mapping[str, Any]) -> str:
     """Return the name of an arm that a sweep generates, such as ``DivShare lr=0.05``.
 
     A key is shortened to its last segment, unless another swept key ends in the same segment. A long list

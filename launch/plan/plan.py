@@ -13,7 +13,8 @@ from decentral.errors import format_ranges
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.document import built_in_experiments, parse_config_text
 from decentral.launch.experiment.run import JobSpec
-from decentral.launch.experiment.schema import PRIVACY_MEASURES, Arm, Kind
+from decentral.launch.experiment.schema import PRIVACY_MEASURES, Arm, Experiment, Kind
+from decentral.launch.experiment.sweep import name_variant
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.placement import Placement, place_by_facts
 from decentral.launch.hosts.requirements import (
@@ -99,10 +100,19 @@ def representative_jobs(study: Study, *, every_seed: bool = False) -> list[JobSp
             exclude={"name": True, "train": optimizer_keys} if variant else None
         )
         groups.setdefault((variant.arm if variant else job.arm.name, settings, job.seed), []).append(job)
-    return [
-        jobs[0] if len(jobs) == 1 else jobs[0].with_arm_name(f"{name} ({len(jobs)} values)")
-        for (name, *_), jobs in groups.items()
-    ]
+    return [_merge_jobs(jobs, study.experiment) for jobs in groups.values()]
+
+
+def _merge_jobs(jobs: Sequence[JobSpec], experiment: Experiment) -> JobSpec:
+    """Return the first of ``jobs``, named after the arm and the swept values that all of them have."""
+    if len(jobs) == 1:
+        return jobs[0]
+    first, *others = (experiment.variants[job.arm.name] for job in jobs)
+    shared = {
+        key: value for key, value in first.values.items() if all(each.values[key] == value for each in others)
+    }
+    name = name_variant(first.arm, shared, experiment.sweep)
+    return jobs[0].with_arm_name(f"{name} ({len(jobs)} values)")
 
 
 def plan_rows(jobs: Sequence[JobSpec]) -> list[list[str]]:

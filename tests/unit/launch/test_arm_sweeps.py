@@ -12,6 +12,8 @@ from decentral.errors import ConfigError
 from decentral.launch.experiment.document import read_experiment
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.experiment.sweep import expand_draft
+from decentral.launch.plan.plan import representative_jobs
+from decentral.launch.plan.study import build_study
 from decentral.results import sweeps
 from decentral.results.scenarios import describe_unequal_grids
 from decentral.results.sweep_figure import plot_sweep_metric
@@ -53,6 +55,16 @@ def test_each_arm_gets_its_values(override: str, rates: list[list[float]]) -> No
     experiment = expand(EXPERIMENT + SHARED, override)
     assert [[arm.train.lr for arm in experiment.arms if arm.name[0] == name] for name in "ABC"] == rates
     assert bool(describe_unequal_grids(experiment.resolved())) == (len({*map(len, rates)}) > 1)
+
+
+def test_the_plan_merges_learning_rates_and_tells_scenarios_apart() -> None:
+    study = build_study(expand(EXPERIMENT, "sweep.nodes=[3, 4]"))
+    assert [job.arm.name for job in representative_jobs(study)] == [
+        "A nodes=3 (2 values)",
+        "A nodes=4 (2 values)",
+        "B nodes=3 (2 values)",
+        "B nodes=4 (2 values)",
+    ]
 
 
 def test_the_resolved_sweep_is_the_sorted_union() -> None:
