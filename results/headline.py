@@ -60,8 +60,9 @@ from decentral.results.winners import (
     is_trustworthy,
 )
 
-MAX_LISTED_SCENARIOS = 4
+MAX_LISTED_SCENARIOS = 3
 """The most scenarios that the headline describes one by one."""
+_MAX_LISTED_ARMS = 4
 
 TerminalSummary: TypeAlias = tuple[Sequence[str], Sequence[Sequence[str]], str]
 """A summary for the terminal: the headings and rows of a table, and the text below the table."""
@@ -114,7 +115,7 @@ def build_headline(run: Run) -> str:
         )
     target = find_target(run)
     if target and (arms := [arm for arm in list_cut_off_arms(run) if arm not in run.upper_bounds]):
-        names = join_with_and(arms) if len(arms) <= MAX_LISTED_SCENARIOS else f"{len(arms)} arms"
+        names = join_with_and(arms) if len(arms) <= _MAX_LISTED_ARMS else f"{len(arms)} arms"
         sentence = (
             f"The time to {_describe_goal(run, target.value)} is unknown for {names}, because "
             "run.stop_at_target ended jobs before they reached it."

@@ -95,8 +95,7 @@ def test_map_needs_two_swept_keys_and_two_arms():
     assert plot_winner_map(make_sweep([("One", cell, NEVER) for cell in CELLS])) is None
 
 
-def test_headline_counts_the_wins_of_each_arm_in_many_scenarios(run, monkeypatch):
-    monkeypatch.setattr("decentral.results.headline.MAX_LISTED_SCENARIOS", 3)
+def test_headline_counts_the_wins_of_each_arm_in_many_scenarios(run):
     stopped = replace(run, jobs=(replace(run.jobs[0], stopped_s=30.0), *run.jobs[1:]))
     assert build_headline(stopped) == (
         "The first arm to reach the target is One in 1 and $Two$ in 1 of the 4 scenarios. No arm is "
