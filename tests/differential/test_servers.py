@@ -237,6 +237,7 @@ def test_counter_of_batch_norm_is_no_personal_layer(folder: Path) -> None:
     assert run.logs.complete
 
 
+@pytest.mark.exhaustive
 @pytest.mark.linux
 def test_processes_give_the_same_bits(folder: Path, inline: Any) -> None:
     assert read_results(run_servers(folder, ARMS, "processes")) == read_results(inline)

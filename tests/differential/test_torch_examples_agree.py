@@ -81,16 +81,15 @@ def test_every_example_that_uses_torch_is_listed() -> None:
     assert {name for name, source in sources.items() if "uses_torch" in source} == {*TORCH_EXAMPLES}
 
 
-@pytest.mark.exhaustive_repeats
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", TORCH_EXAMPLES)
 @pytest.mark.parametrize(
     "way",
     [
         pytest.param("on_processes", marks=pytest.mark.linux),
-        pytest.param("resumed", marks=pytest.mark.exhaustive),
-        pytest.param("on_hosts", marks=[pytest.mark.linux, pytest.mark.exhaustive]),
+        "resumed",
+        pytest.param("on_hosts", marks=pytest.mark.linux),
     ],
 )
 def test_example_gives_the_same_bits(

@@ -123,7 +123,7 @@ def test_editable_installation_uses_the_files_of_the_checkout(checkout: Path, tm
     assert run_python(tmp_path, "-I", "-S", "-c", program).splitlines() == [*map(str, files), "True"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.linux
 def test_agent_starts_in_the_checkout(checkout: Path) -> None:
     (checkout / "tiny.toml").write_text(EXPERIMENT)

@@ -59,7 +59,7 @@ MODES = {
         (*_ENGINES, *_FEATURES, "compiled_scheduler", "diloco", "privacy_noise"),
         quick=(*_FEATURES, "diloco"),
     ),
-    "inline": Mode("inline", False, False, ("adpsgd", "divshare", "dpsgd")),
+    "inline": Mode("inline", False, False, ()),
     "processes": Mode(
         "processes", False, False, (*_ENGINES, *_FEATURES, "adpsgd", "compiled_digits", "privacy_attacks")
     ),

@@ -133,6 +133,7 @@ def test_only_needed_files_are_copied(original: Path) -> None:
     assert not any("sha256" in file for file in read_manifest(original)["code"]["omitted"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.linux
 def test_a_moved_run_and_its_repetition_are_repeated(run: Path, tmp_path: Path) -> None:
     before = read_files(run)

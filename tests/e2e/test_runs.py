@@ -37,8 +37,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> Results:
     return inline_results(tmp_path_factory.mktemp("inline"), short_experiment())
 
 
-@pytest.mark.exhaustive_repeats
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("agents", [1, 2])
 @pytest.mark.linux
 def test_processes_are_bit_identical_to_inline(agents: int, expected: Results, tmp_path: Path) -> None:

@@ -120,7 +120,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Run, Run]:
     return full, stopped
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_time_and_traffic_to_the_target_are_the_same(runs: tuple[Run, Run]) -> None:
     full, stopped = (traffic_to_target(run, TARGET) for run in runs)
     pd.testing.assert_frame_equal(stopped, full, check_exact=True)

@@ -185,7 +185,7 @@ assert "rename one" in refusal(run, "a/exp", set={"algorithm": sys.modules["meth
     run_script(tmp_path, code)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.linux
 def test_agents_search_pythonpath_in_the_order_of_the_launcher(tmp_path: Path) -> None:
     write_project(tmp_path / "later", "from utils import VALUE", {"utils.py": "VALUE = 'later'"})

@@ -150,6 +150,7 @@ class SlowDiskStarter(LocalStarter):
         return spawn([sys.executable, "-P", "-c", SLOW_DISK], stderr=log, env=variables)
 
 
+@pytest.mark.exhaustive
 def test_a_host_whose_disk_is_slow_is_not_lost(tmp_path: Path) -> None:
     with closing(ClusterExecutor(make_loopback_hosts(2), SlowDiskStarter())) as executor:
         run(arm(), tmp_path, executor=executor)
@@ -203,6 +204,7 @@ def test_after_the_loss_of_a_host_the_next_seed_runs_on_the_rest(without_h2: Any
     ), "results must not depend on the hosts"
 
 
+@pytest.mark.exhaustive
 def test_nodes_pinned_to_a_lost_host_are_not_moved(without_h2: Any, tmp_path: Path) -> None:
     executor, _ = without_h2(nodes=(2, 3))
     outcome = run_for_outcome(

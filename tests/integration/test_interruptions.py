@@ -65,6 +65,7 @@ def test_repeated_sighup_does_not_force_an_immediate_stop() -> None:
         signal.signal(signal.SIGHUP, before)
 
 
+@pytest.mark.exhaustive
 def test_last_output_line_is_a_working_resume_command(tmp_path: Path) -> None:
     """The printed command is executed verbatim and interrupted again."""
     hosts = tmp_path / "my hosts.toml"

@@ -109,6 +109,7 @@ def random_multipart(rng: random.Random, batch: int) -> list[bytes]:
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(7200 if FULL else 300)
 def test_fuzzed_messages_are_counted_and_do_no_harm(make: TransportFactory) -> None:
     """Every fuzzed message is accepted or refused, and an honest peer's messages arrive in order."""

@@ -150,15 +150,14 @@ run.max_rounds = 16
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("how", "restarts", "cause"),
     [
         ("kill", MAX_RESTARTS, "node 3 on host localhost was killed by SIGKILL"),
-        pytest.param("raise", 0, "failed after round 12 of 16: ValueError", marks=pytest.mark.exhaustive),
-        pytest.param(
-            "segfault", 0, "node 3 on host localhost was killed by SIGSEGV", marks=pytest.mark.exhaustive
-        ),
-        pytest.param("never_send", 0, "deadlock", marks=pytest.mark.exhaustive),
+        ("raise", 0, "failed after round 12 of 16: ValueError"),
+        ("segfault", 0, "node 3 on host localhost was killed by SIGSEGV"),
+        ("never_send", 0, "deadlock"),
     ],
 )
 def test_restarts_are_limited(how: str, restarts: int, cause: str, experiment: LongRun) -> None:

@@ -108,7 +108,8 @@ def prepare_resume(arm: Arm, folder: JobFolder) -> Job:
     return Job(compose_job(arm, 1), folder, checkpoint)
 
 
-@pytest.mark.parametrize("name", mark_exhaustive(ARMS, except_for=["mosaic"]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", ARMS)
 def test_resume_after_a_killed_worker_is_bit_identical(
     name: str, executor: ClusterExecutor, tmp_path: Path, brake: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -101,6 +101,7 @@ def test_edited_file_of_a_users_module_does_not_reach_later_jobs(
     assert "steps.txt has changed since the run started" in display.notes[0]
 
 
+@pytest.mark.exhaustive
 def test_job_in_the_launcher_waits_for_the_workers_and_stops_at_the_second_signal(
     create: Create, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

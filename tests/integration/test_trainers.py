@@ -102,6 +102,7 @@ def test_the_work_of_a_killed_trainer_is_done_by_others(processes: ClusterExecut
     assert disturbed.models.tobytes() == run(settings, tmp_path / "inline").models.tobytes()
 
 
+@pytest.mark.exhaustive
 def test_a_killed_trainer_ends_the_run_and_is_named(processes: ClusterExecutor, tmp_path: Path) -> None:
     killer = KillsBusyTrainer()
     settings = arm(**SETTINGS, run=LONG | {"max_rounds": 100_000})
@@ -110,6 +111,7 @@ def test_a_killed_trainer_ends_the_run_and_is_named(processes: ClusterExecutor, 
     assert f"trainer {killer.victim_pid} was killed by SIGKILL" in (outcome.cause or "")
 
 
+@pytest.mark.exhaustive
 def test_killed_trainer_pool_is_named(processes: ClusterExecutor, tmp_path: Path) -> None:
     """The cause is not the first node that misses its trainer. The next job gets a new pool."""
     settings = arm(**SETTINGS, run=LONG | {"max_rounds": 100_000})
@@ -208,6 +210,7 @@ def test_trainers_release_the_models_of_finished_jobs(processes: ClusterExecutor
     )
 
 
+@pytest.mark.exhaustive
 def test_finished_jobs_leak_no_file_descriptors(processes: ClusterExecutor, tmp_path: Path) -> None:
     """Compiled steps use file descriptors, and a host may run hundreds of jobs."""
     settings = arm(**SETTINGS | {"train": {"batch": 8, "local_steps": 3}})
@@ -275,6 +278,7 @@ def test_a_host_without_gpus_is_named(processes: ClusterExecutor, tmp_path: Path
     assert "no GPU" in (outcome.cause or "")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("data", "expected"), [({"name": "quadratic"}, False), (DIGITS, True)])
 def test_trainers_import_torch_only_for_a_task_that_needs_it(
     data: dict[str, Any], expected: bool, processes: ClusterExecutor, tmp_path: Path

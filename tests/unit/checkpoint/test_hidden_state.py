@@ -416,6 +416,7 @@ REQUIRED_SETTINGS = {
 }
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("name", DOCUMENTED)
 def test_examples_are_not_flagged(find_in_job, load, name):

@@ -229,7 +229,7 @@ def test_a_checkpoint_is_not_used_if_its_logs_have_zeros(run: Path) -> None:
     assert LOGS[0] in problems[0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_resume_runs_a_damaged_tuning_job_again(tmp_path: Path) -> None:
     run, _ = start(tmp_path, text=f'{EXPERIMENT}sweep."train.lr" = [0.01, 0.02]\ntune.seeds = [7]')
     damage(next(run.glob(f"tuning/*/seed-7/{LOGS[0]}")), "cut in the middle")
@@ -238,6 +238,7 @@ def test_resume_runs_a_damaged_tuning_job_again(tmp_path: Path) -> None:
     assert describe_damaged_tuning(read_run(run)) == []
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
@@ -282,6 +283,7 @@ def test_parts_and_reuse_name_runs_that_can_never_be_reused(tmp_path: Path) -> N
 # The end of a job
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["inline", "processes", "reused"])
 @pytest.mark.linux

@@ -360,7 +360,7 @@ def test_manifest_with_different_jobs_is_rejected(interrupted_run: Path) -> None
 
 
 class TestCommandLine:
-    @pytest.mark.slow
+    @pytest.mark.exhaustive
     def test_resume_command_and_resume_flag_both_work(self, interrupted_run: Path, finished: Path) -> None:
         result = CliRunner().invoke(
             app, ["resume", interrupted_run.name, "--out", str(interrupted_run.parent)]

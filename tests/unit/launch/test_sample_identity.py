@@ -128,7 +128,7 @@ def test_augmented_evaluation_gets_a_note(tmp_path: Path, code: str, override: s
     assert ("use augmented samples" in collect_notes(load(tmp_path, code, override))) == is_noted
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("code", "is_noted"),
     [

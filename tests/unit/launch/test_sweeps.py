@@ -338,7 +338,7 @@ def test_tuning_a_scenario_key_gives_a_note(tmp_path: Path) -> None:
     assert "nodes that was tried" not in " ".join(output.split())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_extended_sweep_reuses_existing_jobs(tmp_path: Path) -> None:
     first, _ = run_cli(tmp_path, EXPERIMENT)
     extended = EXPERIMENT.replace("[0.001, 0.05]", "[0.001, 0.02, 0.05]").replace(

@@ -114,8 +114,7 @@ run = { max_rounds = 2, test_after = 1 }
 """
 
 
-@pytest.mark.exhaustive_repeats
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [

@@ -74,7 +74,7 @@ def test_the_last_line_says_where_the_report_is_or_how_to_write_it(
     assert last.endswith(f" report {other}")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_reporter_returns_the_terminal_summary(tmp_path: Path) -> None:
     folder = SyntheticRun(seeds=(1, 2)).write(tmp_path / "run")
     with reporter(folder) as write:

@@ -115,6 +115,7 @@ def test_failures_print_one_message_and_set_the_exit_code(
     assert (result.exit_code, result.stdout, result.stderr) == (code, "", f"decentral: {expected}\n")
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",

@@ -330,6 +330,7 @@ def test_el_local_takes_mixing_weights_from_the_graph_file(name: str) -> None:
     np.testing.assert_allclose(run(arm, Path("mixed")).models, expected, atol=1e-6)
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("text", "graph", "algorithm", "weights_differ"),

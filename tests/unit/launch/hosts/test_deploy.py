@@ -432,7 +432,7 @@ for module in pkgutil.iter_modules(decentral.__path__, "decentral."):
     subprocess.run([sys.executable, "-P", "-c", program], check=True, cwd=ROOT)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", ["topk", "sgp"])
 def test_match_comm_needs_no_launcher_only_modules_on_agents(
     algorithm: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -109,7 +109,7 @@ def test_an_arm_that_ignores_the_graph_gets_a_warning(
     assert all('any node in "DivShare" despite topology = "ring"' in warning for warning in warnings)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_report_names_the_ignored_graph(tmp_path: Path) -> None:
     path = tmp_path / "fair.toml"
     path.write_text(EXPERIMENT + BASELINE)
@@ -181,8 +181,7 @@ def test_equal_conditions_get_no_warning(tmp_path: Path, text: str) -> None:
     assert describe_unequal_jobs(study.jobs, study.experiment) == []
 
 
-@pytest.mark.exhaustive_repeats
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("text", "subject", "names"),
     [
@@ -228,7 +227,7 @@ UNEQUAL_ON_PURPOSE = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_shipped_experiments_are_unequal_only_on_purpose(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,6 +49,7 @@ def make_job(algorithm: str, **tables) -> JobSpec:
     return measure_footprints([compose_job(settings, 1)], {})[0]
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["divshare", "mosaic", "epidemic", "swift", "adpsgd", SUMMING])
 def test_counted_models_match_the_allocations_of_an_inline_job(algorithm: str, tmp_path: Path) -> None:
@@ -172,6 +173,7 @@ class TestCommands:
         Path("hosts.txt").write_text("server.invalid\n")
         assert "WARNING" not in call("validate", "--hosts", "hosts.txt")
 
+    @pytest.mark.exhaustive
     @pytest.mark.parametrize("executor", ["inline", "processes"])
     def test_free_memory_limits_the_simultaneous_jobs(self, call, executor: str, monkeypatch) -> None:
         running = []

@@ -47,7 +47,7 @@ topology = "ring"
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_every_job_is_composed_once(executor: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Worker processes cannot compose a job again, because they do not import the module that does so."""
