@@ -161,11 +161,17 @@ def test_automatic_checkpoints_of_processes_agree(
     assert resume_from(random.Random(seed).choice(saved), study.jobs[0], processes) == expected, keys
 
 
+@pytest.fixture
+def importable_fedbuff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let this process and new executors import the example FedBuff."""
+    monkeypatch.syspath_prepend(ROOT / "examples" / "fedbuff")
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "examples" / "fedbuff"), prepend=os.pathsep)
+
+
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("algorithm", ["fedavg", "examples.fedbuff.fedbuff:FedBuff"])
-def test_automatic_checkpoints_work_if_a_client_outlasts_the_server(
-    algorithm: str, processes: ClusterExecutor, tmp_path: Path
-) -> None:
+@pytest.mark.usefixtures("importable_fedbuff")
+@pytest.mark.parametrize("algorithm", ["fedavg", "fedbuff:FedBuff"])
+def test_automatic_checkpoints_work_if_a_client_outlasts_the_server(algorithm: str, tmp_path: Path) -> None:
     keys: Keys = {"algorithm.name": algorithm, "nodes": 4, "run.max_rounds": 30}
     keys |= {"algorithm.deadline_s": 1.5} if algorithm == "fedavg" else {}
     keys |= {"data.name": "quadratic", "data.d": 64, "data.rows": 128}
@@ -174,9 +180,10 @@ def test_automatic_checkpoints_work_if_a_client_outlasts_the_server(
     study = build(keys)
     assert study is not None
     expected = run_keys(keys, tmp_path / "inline")
-    saved = save_all_the_time(study.jobs[0].arm, tmp_path / "processes", processes)
-    assert saved[-1].rounds > 1
-    assert resume_from(saved[-1], study.jobs[0], processes) == expected
+    with closing(ClusterExecutor()) as executor:
+        saved = save_all_the_time(study.jobs[0].arm, tmp_path / "processes", executor)
+        assert saved[-1].rounds > 1
+        assert resume_from(saved[-1], study.jobs[0], executor) == expected
 
 
 @pytest.mark.parametrize("seed", list_seeds(14, 108))
@@ -200,6 +207,7 @@ def test_the_last_extendable_checkpoint_suits_a_later_limit(seed: int, tmp_path:
 
 
 @pytest.mark.exhaustive_repeats
+@pytest.mark.usefixtures("importable_fedbuff")
 @pytest.mark.parametrize("executor_name", ["inline", "processes"])
 @pytest.mark.parametrize("limits", [("run.time_limit_s", 9.0, 16.0), ("run.max_rounds", 6, 11)])
 @pytest.mark.parametrize(
@@ -218,10 +226,7 @@ def test_a_job_with_an_asynchronous_server_is_extended_from_its_checkpoints(
     limits: tuple[str, float, float],
     executor_name: str,
     tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.syspath_prepend(ROOT / "examples" / "fedbuff")
-    monkeypatch.setenv("PYTHONPATH", str(ROOT / "examples" / "fedbuff"), prepend=os.pathsep)
     limit, short, long = limits
     keys: Keys = {**server, "nodes": 4, "data.name": "quadratic", "data.d": 64, "data.rows": 128}
     keys |= {"train.lr": 0.02, "train.batch": 7, "train.local_steps": 3}
