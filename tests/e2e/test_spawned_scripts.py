@@ -92,7 +92,9 @@ assert train(**settings) == train([1], **settings) + train([2], **settings)
 """
     output = run_script(tmp_path, START + TASK.replace("SEED", "0") + ALGORITHM + code)
     assert output.count("the script runs") == 1
-    assert output.count("shrinks by 0.5 in a worker") == 4 * 3  # 4 jobs with 3 nodes each
+    # The three runs have four jobs and three trial runs, each with three nodes.
+    assert output.count("shrinks by 0.5 in a worker") == (4 + 3) * 3
+    assert "in the launcher" not in output
     assert "one at a time" not in output
 
 
