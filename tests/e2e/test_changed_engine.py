@@ -71,7 +71,7 @@ def test_a_job_restarts_if_its_checkpoint_does_not_fit(reason, tmp_path):
     stored = run("stored")
     rewind(stored, ["dpsgd"])
     write_model(**CHANGES[reason])
-    assert reason in run_command(tmp_path, *PROGRAM, "resume", stored, "--no-report")
+    assert reason in run_command(tmp_path, *PROGRAM, "resume", stored, "--current-code", "--no-report")
     resumed, fresh = (decentral.read(each).models("dpsgd", 1) for each in (stored, run("fresh")))
     np.testing.assert_array_equal([*resumed.values()], [*fresh.values()])
     assert len([*stored.glob("dpsgd/seed-1/before-*/nodes")]) == 1
