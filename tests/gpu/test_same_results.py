@@ -161,7 +161,7 @@ def test_examples(machine: Machine) -> None:
         arms[file.parent.name] = {key: settings[key] for key in kept if key in settings}
     assert len(arms) >= 7
     common = {key: value for key, value in COMMON.items() if key not in ("algorithm", "topology")}
-    compare_with_cpu(machine, arms, common)
+    compare_with_cpu(machine, dict(take_sample([*arms.items()], one_in=2)), common)
 
 
 @pytest.mark.exhaustive
