@@ -44,12 +44,13 @@ PAIRS = st.lists(st.tuples(NODE, INT64), max_size=5)
 NUMBERS = st.lists(INT64, max_size=8)
 ITEMS = st.lists(st.builds(MessageInfo, NODE, TIME, INT64, INT64, INT64, st.sampled_from(Role)), max_size=5)
 PUTS = st.lists(st.builds(Enqueue, TIME, st.sampled_from(get_args(QueueRule)), ITEMS), max_size=3)
+# Give every field a strategy. For a missing field, even one with a default, Hypothesis draws any integer.
 FROM_NODES = st.one_of(
-    st.builds(AdvanceRequest, NODE, TIME, PUTS, INT64, TIME, TIME, TIME),
+    st.builds(AdvanceRequest, NODE, TIME, PUTS, INT64, TIME, TIME, TIME, TIME),
     st.builds(Leave, NODE, TIME, st.booleans()),
-    st.builds(WorkerReady, NODE),
+    st.builds(WorkerReady, NODE, st.text()),
     st.builds(Paused, NODE, PAIRS),
-    st.builds(Saved, NODE, st.text(), TIME),
+    st.builds(Saved, NODE, st.text(), TIME, st.none() | INT64, st.none() | st.text()),
 )
 FROM_TIMEKEEPER = st.one_of(
     st.builds(AdvanceGrant, NODE, TIME, st.booleans(), PAIRS, SERVED, NUMBERS, TOTALS),
