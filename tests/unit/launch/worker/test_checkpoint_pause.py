@@ -95,9 +95,8 @@ def test_patient_worker_waits_for_training_without_a_timeout(worker: Worker) -> 
     def coordinate() -> None:
         assert worker.receive() == Paused(0, [])
         trained.wait(4 * TIMEOUT_S)
-        worker.send_orders(Save(1, []))
+        worker.send_orders(Save(1, []), Resume())  # The worker would wait only TIMEOUT_S for a later Resume.
         assert isinstance(worker.receive(), Saved)
-        worker.send_orders(Resume())
         worker.timekeeper.send_multipart([bytes(4), encode(NodeFailed(0, 1, 7))])
 
     worker.send_orders(Pause())
