@@ -1,4 +1,4 @@
-"""Set-up shared by all tests: a private temporary folder, Hypothesis profiles, datasets and a leak check.
+"""Set-up shared by all tests: a clean environment, seeds, a temporary folder, datasets and a leak check.
 
 On macOS and Windows, this file also skips the tests that cannot run there (see tests/support/systems.py).
 """
@@ -8,6 +8,8 @@ from __future__ import annotations
 import gc
 import importlib.util
 import os
+import random
+import re
 import shutil
 import stat
 import sys
@@ -19,9 +21,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
 import psutil
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 # This must precede the first import from tests/support/, which the imports below trigger.
 pytest.register_assert_rewrite("tests.support")
@@ -51,18 +55,56 @@ def sockets() -> Iterator[Path]:
 # Prefixes of temporary files that multiprocessing, matplotlib, torch and pytest keep until Python exits.
 PERSISTENT_PREFIXES = ("pymp-", "matplotlib-", "torch", "pytest-of-")
 
-CI = bool(os.environ.get("CI"))
-settings.register_profile("full", deadline=None, derandomize=CI, print_blob=CI)
+# The explicit parent keeps Hypothesis from choosing other defaults in CI.
+settings.register_profile(
+    "explore",
+    settings.get_profile("default"),
+    database=None,
+    deadline=None,
+    print_blob=True,
+    suppress_health_check=[HealthCheck.too_slow],
+)
+settings.register_profile("full", settings.get_profile("explore"), derandomize=True)
 settings.register_profile("quick", settings.get_profile("full"), max_examples=25)
 settings.load_profile("quick")
+# Hypothesis also draws constants from the project's modules that are imported so far. The examples of a
+# seeded test would then depend on the tests that ran before it. There is no public setting for this.
+providers.is_local_module_file = lambda path: False
+
+IGNORED_VARIABLES = re.compile(
+    r"""
+    CI | BUILD_NUMBER | GITHUB_ACTIONS  # In CI, pytest would spend minutes on the complete diff of two logs.
+    | COLUMNS | LINES | COLORTERM | NO_COLOR | FORCE_COLOR | PY_COLORS | TTY_.* | TERMINAL_WIDTH
+    | LANGUAGE | LC_.* | MPLBACKEND | CDPATH | BASH_ENV | GIT_(DIR|INDEX_FILE|WORK_TREE)
+    | .*_NUM_THREADS | WANDB_.* | CUDA_VISIBLE_DEVICES
+    | (SLURM|PBS|OAR|RAY)_.* | NCPUS | SSH_(CONNECTION|AUTH_SOCK|AGENT_PID)
+    | DECENTRAL_(OFFLINE|SSH)
+    """,
+    re.VERBOSE,
+)
+"""The user's environment variables that would change the outcome of tests."""
+
+
+def _clean_environment() -> None:
+    """Give the tests and their subprocesses the same environment variables on every machine."""
+    for name in [*filter(IGNORED_VARIABLES.fullmatch, os.environ)]:
+        del os.environ[name]
+    os.environ.update(LANG="C.UTF-8", TERM="xterm")
+
+
+def _choose_temporary_root() -> str:
+    """Return the user's temporary folder, or /tmp if its path needs quoting or is too long for sockets."""
+    folder = os.path.realpath(tempfile.gettempdir())
+    if systems.IS_WINDOWS or re.fullmatch(r"[\w/.-]{1,20}", folder, re.ASCII):
+        return folder
+    return os.path.realpath("/tmp")
 
 
 @pytest.hookimpl(trylast=True)  # Temporary folders of plugins, such as coverage data, must outlive ours.
 def pytest_configure(config: pytest.Config) -> None:
-    """Give the session its own temporary folder, so that other programs' files do not count as leaks."""
-    # The default folder of macOS has a long path, which also contains a symbolic link.
-    default = "/tmp" if systems.SYSTEM_NAME == "macOS" else tempfile.gettempdir()
-    os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", os.path.realpath(default))
+    """Clean the environment, and create a temporary folder in which only the tests can leave files."""
+    _clean_environment()
+    os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", _choose_temporary_root())
     os.environ[SESSION_VARIABLE] = uuid.uuid4().hex
     # Let subprocesses import the custom components that are defined in tests/.
     root = str(ROOT)
@@ -113,8 +155,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     """Prepare this process for running tests."""
     gc.freeze()  # The garbage collector need not scan the imported modules and the collected tests again.
-    # With this variable, a failed comparison of two models or logs would spend minutes on a complete diff.
-    os.environ.pop("CI", None)
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
@@ -231,6 +271,15 @@ def nothing_leaks() -> Iterator[None]:
         leaks = ResourceSnapshot.take().leaks_since(before)
     if leaks:
         pytest.fail("the test left behind:\n" + "\n".join(leaks), pytrace=False)
+
+
+@pytest.fixture(autouse=True)
+def seed_global_generators() -> None:
+    """Give every test the same random numbers in every run, for example for the initial weights of models."""
+    random.seed(0)
+    np.random.seed(0)
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)
 
 
 @pytest.fixture(autouse=True)

@@ -59,7 +59,7 @@ def make_partitioner(name: str, examples: Examples, n: int, folder: Path) -> Par
 
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", sorted(ALL_PARTITIONERS))
-@settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(
     n=st.integers(1, 9),
     sizes=st.tuples(st.integers(1, 400), st.integers(1, 6), st.integers(1, 20)),
@@ -341,7 +341,7 @@ def test_file_refuses_absent_damaged_foreign_and_pickled_files(tmp_path: Path) -
 
 
 @pytest.mark.slow
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(
     content=st.one_of(
         st.text('0123,; \n[]{}":a-.').map(str.encode),

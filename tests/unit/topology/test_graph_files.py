@@ -108,7 +108,7 @@ WRITERS: dict[str, Callable[[Any], str]] = {
 
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("how", WRITERS)
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=40)
+@settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(data=st.data())
 def test_graph_is_read_correctly_or_refused_as_ambiguous(
     tmp_path: Path, how: str, data: st.DataObject
@@ -236,7 +236,7 @@ PIECES = st.sampled_from([*'0123x,; \t\n\n#"{}[]:', "-1", "1.5", "nan", *MARKUP,
 
 
 @pytest.mark.slow
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=500)
+@settings(max_examples=500, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(text=st.one_of(st.lists(PIECES, max_size=30).map("".join), st.text(), st.binary()))
 def test_any_content_is_a_graph_or_refused(tmp_path: Path, text: str | bytes) -> None:
     path = tmp_path / "graph"
