@@ -20,8 +20,10 @@ source "$(dirname -- "$script")/../launch/bootstrap.sh"
 
 ensure_venv dev
 cd -- "$bootstrap_root"
-# Many images set this variable. Every process that a test starts would then compile its modules again.
-unset PYTHONDONTWRITEBYTECODE
+# Variables such as PYTHONPATH, PYTHONWARNINGS and PYTHONOPTIMIZE would change the outcome of tests.
+# tests/conftest.py removes the other variables that would do so.
+# shellcheck disable=SC2086
+unset ${!PYTHON*}
 
 failed=()
 check() {
@@ -30,8 +32,10 @@ check() {
 }
 
 lint() {
-    check ruff check .
-    check ruff format --check .
+    # Check only the project's files, because users keep their own code and their runs in the checkout.
+    local paths=(decentral docs examples launch nodes results tests topologies setup.py README.md CONTRIBUTING.md)
+    check ruff check --extend-exclude results/runs "${paths[@]}"
+    check ruff format --check --extend-exclude results/runs "${paths[@]}"
     check lint-imports
 }
 

@@ -37,7 +37,8 @@ from tests.support.base_experiment import BASE
 from tests.support.harness import run
 from tests.support.paths import ROOT
 
-PAGES = sorted(str(path.relative_to(ROOT)) for path in (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")))
+TOP_PAGES = ["ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "README.md"]
+PAGES = TOP_PAGES + sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))
 SCRIPTS = ("launch/run_cluster.sh", "launch/cluster.sbatch")
 PAGES_WITH_EXAMPLES = [
     page

@@ -61,7 +61,8 @@ def test_only_the_system_module_checks_the_operating_system() -> None:
     found = {
         path.relative_to(ROOT).as_posix(): checks
         for path in files
-        if (checks := sorted(find_checks(path.read_text(encoding="utf-8"))))
+        if not path.is_relative_to(ROOT / "results" / "runs")
+        and (checks := sorted(find_checks(path.read_text(encoding="utf-8"))))
     }
     assert found.pop("decentral/system.py")
     assert found == EXCEPTIONS, "add a function or constant to decentral/system.py instead"
