@@ -885,6 +885,7 @@ def check_gpus(request: dict[str, Any]) -> dict[str, Any]:
 
 _BLOCK_HEADER = struct.Struct("!Q")
 _PINGS = 8
+_SILENCE_S = 5.0
 _MIN_DURATION_S, _MIN_ROUND_TRIPS = 0.4, 20
 """The minimum duration of a measurement, in seconds and in round trips, because TCP starts slowly."""
 _MAX_DURATION_S, _ENOUGH_BITS = 4.0, 4e7
@@ -928,7 +929,7 @@ def _acknowledge(connection: socket.socket, token: bytes) -> None:
     The sender must first send the secret ``token``. Otherwise the connection is closed without a reply.
     """
     with connection, connection.makefile("rb") as stream, suppress(OSError):
-        connection.settimeout(5.0)
+        connection.settimeout(_SILENCE_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if not hmac.compare_digest(stream.read(len(token)), token):
             return
@@ -944,18 +945,24 @@ def measure(request: dict[str, Any]) -> dict[str, Any]:
     host sends to all receivers at once. The result has the total bandwidth and the longest round-trip time.
 
     ``request["for_s"]`` optionally fixes the duration in seconds, so that several senders can measure during
-    the same period. Without it, slower links are measured for longer.
+    the same period. Without it, slower links are measured for longer. With 0, no bandwidth is measured.
+
+    If a receiver cannot be reached within ``request["connect_s"]`` seconds, the result has an ``error``, and
+    ``refused_by`` lists the positions of such receivers.
     """
     from concurrent.futures import ThreadPoolExecutor  # few requests need it
 
     targets = request["to"]
     try:
         with ExitStack() as stack, ThreadPoolExecutor(len(targets)) as pool:
-            connections = [
-                stack.enter_context(socket.create_connection((address, port), timeout=5.0))
-                for address, port in targets
-            ]
+            connect_s = request.get("connect_s", _SILENCE_S)
+            attempts = [pool.submit(socket.create_connection, tuple(each), connect_s) for each in targets]
+            connections = [stack.enter_context(each.result()) for each in attempts if not each.exception()]
+            if errors := {index: error for index, each in enumerate(attempts) if (error := each.exception())}:
+                first = errors[min(errors)]
+                return {"error": getattr(first, "strerror", None) or str(first), "refused_by": list(errors)}
             for connection in connections:
+                connection.settimeout(_SILENCE_S)
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 connection.sendall(request["token"].encode())
 
@@ -963,6 +970,8 @@ def measure(request: dict[str, Any]) -> dict[str, Any]:
                 return sum(pool.map(_measure_bandwidth, connections, repeat(for_s)))
 
             round_trip_s = max(pool.map(_measure_round_trip_s, connections))
+            if request.get("for_s") == 0:
+                return {"round_trip_s": round_trip_s}
             warm_up_s = request.get("for_s", 0) / 4 or max(_MIN_DURATION_S, _MIN_ROUND_TRIPS * round_trip_s)
             bandwidth = bits_per_s(warm_up_s)
             final_s = request.get("for_s") or min(_MAX_DURATION_S, _ENOUGH_BITS / bandwidth)

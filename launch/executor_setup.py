@@ -25,10 +25,10 @@ from decentral.launch.hosts.requirements import (
     count_local_jobs,
     count_split_jobs,
 )
-from decentral.launch.hosts.spread import describe_spread, find_eligible_hosts
 from decentral.launch.plan.idle_cores import suggest_threads
 from decentral.launch.plan.memory_plan import warn_about_memory
 from decentral.launch.plan.plan import check_hosts
+from decentral.launch.plan.spread_choice import choose_spread
 from decentral.launch.process.lifecycle import gc_disabled, release_free_memory
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress
@@ -140,7 +140,9 @@ def open_session(
                 max_jobs = count_local_jobs(specs, local_facts, inline=False)
             else:
                 host_facts = cluster.wait_for_hosts(interruption)
-                max_jobs = _spread_jobs(specs, options, display, cluster, host_facts)
+                max_jobs = _spread_jobs(
+                    specs, options, display, cluster, host_facts, interruption=interruption
+                )
             yield Session(options, display, cluster, host_facts, interruption, max_jobs)
 
 
@@ -199,6 +201,8 @@ def _spread_jobs(
     display: Progress,
     cluster: ClusterExecutor,
     facts: HostFacts,
+    *,
+    interruption: Interruption,
 ) -> int | None:
     """Check the connected hosts, and decide whether ``cluster`` splits the jobs over them.
 
@@ -210,13 +214,16 @@ def _spread_jobs(
     if _may_compile(specs):
         _warn_about_code_caches(facts, display)
     inline = options.executor == "inline"
-    if eligible_hosts := find_eligible_hosts(specs, hosts, facts, options.spread, inline=inline):
-        cluster.use_one_host_per_job(eligible_hosts)
-    elif problems := check_facts(specs, hosts, facts):
+    measurements = cluster.prepare_measurements(interruption)
+    choice = choose_spread(specs, hosts, facts, options.spread, measurements, inline=inline)
+    if choice.is_split and (problems := check_facts(specs, hosts, facts)):
         raise PreflightError("\n".join(problems))
     if len(hosts.hosts) > 1:
-        display.note(describe_spread(len(specs), eligible_hosts))
-    return None if eligible_hosts else count_split_jobs(specs, hosts, facts)
+        display.note(choice.describe(len(specs)))
+    if choice.is_split:
+        return count_split_jobs(specs, hosts, facts)
+    cluster.use_one_host_per_job(choice.eligible_hosts, choice.slow_hosts)
+    return None
 
 
 def _create_inline_executor(specs: Sequence[JobSpec]) -> Executor:

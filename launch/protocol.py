@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from pydantic import SkipValidation
 
@@ -274,7 +274,19 @@ class CountGpus(NamedTuple):
     gpus: int = 0
 
 
-ToPool: TypeAlias = InitHost | CountGpus | LoadData | ExportLearners | ServeJob | RemoveJob
+class TimeTraining(NamedTuple):
+    """Asks a host how long it trains on one sample. ``training`` is a pickled ``TrainingSpec``."""
+
+    training: bytes
+
+
+class Measured(NamedTuple):
+    """The reply to ``TimeTraining`` or ``TestLinks``."""
+
+    values: Mapping[str, Any]
+
+
+ToPool: TypeAlias = InitHost | CountGpus | TimeTraining | LoadData | ExportLearners | ServeJob | RemoveJob
 
 
 class JobLoaded(NamedTuple):
@@ -338,7 +350,7 @@ class ExportedLearners(NamedTuple):
     file: int
 
 
-FromPool: TypeAlias = CountGpus | DataLoaded | ExportedLearners | Proceed | ErrorReport
+FromPool: TypeAlias = CountGpus | Measured | DataLoaded | ExportedLearners | Proceed | ErrorReport
 TO_POOL, FROM_POOL = Codec[ToPool](ToPool), Codec[FromPool](FromPool)
 
 
@@ -613,8 +625,23 @@ class CloseJob(NamedTuple):
     """
 
 
+LinkTestStep: TypeAlias = Literal["listen", "measure", "close"]
+
+
+class TestLinks(NamedTuple):
+    """Asks a host for one step of the test of its connections.
+
+    ``request`` is the argument of ``probe.listen`` or ``probe.measure``.
+    """
+
+    step: LinkTestStep
+    request: Mapping[str, Any]
+
+
 ToAgent: TypeAlias = (
     InitHost
+    | TimeTraining
+    | TestLinks
     | LoadJob
     | FileChunk
     | ForkWorkers
@@ -683,6 +710,7 @@ class Exited(NamedTuple):
 
 FromAgent: TypeAlias = (
     HostInfo
+    | Measured
     | CpuUsed
     | JobLoaded
     | FileChunk

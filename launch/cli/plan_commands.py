@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from decentral.launch.experiment.schema import Experiment
     from decentral.launch.hosts.gpu_check import GpuResult
     from decentral.launch.hosts.hosts import Hosts
+    from decentral.launch.hosts.spread import SpreadChoice
     from decentral.launch.plan.engine_choice import Engines
     from decentral.launch.plan.study import Study
 
@@ -47,7 +48,6 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     from decentral.installed import RUNS
     from decentral.launch.experiment.sweep import tuned_scenario_notes
     from decentral.launch.hosts.limits import limit_facts, parse_memory
-    from decentral.launch.hosts.spread import find_eligible_hosts
     from decentral.launch.plan.data_checks import check_with_data
     from decentral.launch.plan.engine_choice import choose_engines, describe_engines, fallback_notes
     from decentral.launch.plan.executor_choice import choose_executor, describe_default_executor
@@ -72,6 +72,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         representative_jobs,
     )
     from decentral.launch.plan.privacy_checks import describe_privacy
+    from decentral.launch.plan.spread_choice import LocalMeasurements, choose_spread
     from decentral.results.scenarios import describe_unequal_grids
 
     executor = choose_executor(params["executor"], hosts)
@@ -111,8 +112,10 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         memory_warnings = warn_about_memory(study.jobs, facts, inline=inline)
         host_cores = [facts["cores"]]
     else:
-        eligible_hosts = find_eligible_hosts(study.jobs, hosts, {}, params["spread"], inline=inline)
-        _show_hosts(study, hosts, eligible_hosts, inline=inline)
+        choice = choose_spread(
+            study.jobs, hosts, {}, params["spread"], LocalMeasurements(hosts), inline=inline
+        )
+        _show_hosts(study, hosts, choice, inline=inline)
         host_cores = [host.cores for host in hosts.hosts]
     tuning_notes = [] if study.tuning is None else tuned_scenario_notes(study.experiment)
     notes = [
@@ -160,24 +163,18 @@ def _describe_reuse(
 def _show_hosts(
     study: Study,
     hosts: Hosts,
-    eligible_hosts: Sequence[str],
+    choice: SpreadChoice,
     cores: Mapping[str, int] | None = None,
     *,
     inline: bool = False,
 ) -> None:
-    """Print which jobs or nodes of the experiment would run on each of the ``hosts``.
-
-    There are two ways to use several hosts. If each job runs entirely on one host, ``eligible_hosts`` names
-    the hosts that may receive jobs. If the nodes of every job are split across the hosts, ``eligible_hosts``
-    is empty.
-    """
-    from decentral.launch.hosts.spread import describe_spread
+    """Print which jobs or nodes of the experiment would run on each of the ``hosts``."""
     from decentral.launch.plan.plan import host_notes, host_tables, representative_jobs
 
     specs = representative_jobs(study)
     if len(hosts.hosts) > 1:
-        typer.echo(describe_spread(len(study.jobs), eligible_hosts))
-    for title, header, rows in host_tables(specs, hosts, eligible_hosts, cores, inline=inline):
+        typer.echo(choice.describe(len(study.jobs)))
+    for title, header, rows in host_tables(specs, hosts, choice.whole_job_hosts, cores, inline=inline):
         typer.echo(f"\n{title}")
         print_table(header, rows)
     for note in host_notes(specs, hosts, cores):
@@ -241,7 +238,7 @@ def doctor(
 
     Without hosts, this command also runs a tiny experiment, and compares it with the reference results. It
     trains a few steps on each GPU, and compares them with the CPU. On hosts, it does so if the experiment
-    uses GPUs. It does not change anything on this machine or on the hosts.
+    uses GPUs. It does not change anything on the hosts.
     """
     hosts = load_chosen_hosts(context)
     study = load_study(context.params)
@@ -308,11 +305,16 @@ def _examine_hosts(
     from decentral.launch.executors.cluster import LOCALHOST
     from decentral.launch.hosts import doctor, measured_network
     from decentral.launch.hosts.software import Software
+    from decentral.launch.plan.engine_choice import choose_engines
+    from decentral.launch.plan.memory_plan import measure_footprints
     from decentral.launch.plan.plan import check_hosts
+    from decentral.launch.plan.spread_choice import LocalMeasurements, choose_spread
     from decentral.launch.user_code.user_modules import find_user_modules
 
     hosts, name = chosen or LOCALHOST, study.experiment.name
-    eligible_hosts = check_hosts(study.jobs, hosts)
+    check_hosts(study.jobs, hosts)
+    if len(hosts.hosts) > 1:
+        study = replace(study, jobs=measure_footprints(study.jobs, choose_engines(study.jobs)))
     if write_network is not None:
         measured_network.check_hosts(hosts)
         measured_network.check_output(write_network)
@@ -349,11 +351,9 @@ def _examine_hosts(
         raise PreflightError("\n".join([f"{name} cannot run on these hosts: {count}", *problems]))
     if with_gpus:
         _show_gpus(study, {host: report.gpus for host, report in sorted(findings.reports.items())})
-    _show_hosts(
-        study,
-        hosts,
-        eligible_hosts,
-        {name: report.facts["cores"] for name, report in findings.reports.items()},
+    choice = choose_spread(
+        study.jobs, hosts, findings.facts, "auto", LocalMeasurements(hosts, findings.links)
     )
+    _show_hosts(study, hosts, choice, {name: facts["cores"] for name, facts in findings.facts.items()})
     if task := doctor.find_task_with_download(study.jobs):
         typer.echo(f"the data folders for {task} exist, but their contents were not checked")

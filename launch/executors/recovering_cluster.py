@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from decentral.errors import ConfigError, Interrupted, ProcessKilled
@@ -54,8 +54,10 @@ class RecoveringExecutor(ClusterExecutor):
     def lacks_hosts(self) -> bool:
         return self._lacks_hosts
 
-    def use_one_host_per_job(self, eligible_hosts: Sequence[str]) -> None:
-        super().use_one_host_per_job(eligible_hosts)
+    def use_one_host_per_job(
+        self, eligible_hosts: Sequence[str], slow_hosts: Mapping[str, float] | None = None
+    ) -> None:
+        super().use_one_host_per_job(eligible_hosts, slow_hosts)
         self._whole_job_hosts = eligible_hosts
 
     def close(self) -> None:
@@ -115,7 +117,7 @@ class RecoveringExecutor(ClusterExecutor):
             problems = list(error.problems)
         if problems:
             return f"the remaining hosts cannot run all nodes ({problems[0]})"
-        return place_by_facts(spec, hosts, facts, self._find_free_turn())
+        return place_by_facts(spec, hosts, facts)
 
     def _describe_loss(self, connection: AgentConnection) -> str:
         description = super()._describe_loss(connection)  # This waits for the agent's exit code.

@@ -6,7 +6,8 @@ The estimates are rough, and only their ratios matter. They never affect the res
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from types import MappingProxyType
+from typing import Any, NamedTuple
 
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.hosts import Host
@@ -14,12 +15,26 @@ from decentral.launch.hosts.memory import may_use_gpu
 
 CORES_PER_GPU = 32
 """The number of cores that a GPU counts as. It matters only if some hosts of a GPU run have no GPU."""
+ASSUMED_LINK_BPS = 1e9
+"""The bandwidth of a host's link if it was not measured."""
 SAMPLES_PER_SENT_MODEL = 3
-"""Sending a model to another host takes as long as training on this many samples (GN-LeNet at 1 Gbit/s)."""
+"""Where the training was not timed, sending a model counts as this many samples (GN-LeNet at 1 Gbit/s)."""
 _SAMPLES_PER_ROUND = 10
-"""Waiting for a timekeeper on another host costs this many samples per round. Each message costs one more."""
+"""Waiting for the timekeeper costs this many samples per round. Each message costs one more."""
 _WORK_ERROR = 0.15
 """The fraction by which one job typically takes longer than estimated. A whole job then delays its host."""
+
+
+class SplitCost(NamedTuple):
+    """What a job costs in addition if it is split, in the unit of ``estimate_work``.
+
+    Attributes:
+        cpu: the work of sending messages between hosts, which all cores share.
+        link: the time for which the busiest link sends, as the work that one core does in that time.
+    """
+
+    cpu: float = 0.0
+    link: float = 0.0
 
 
 def estimate_work(job: JobSpec) -> float:
@@ -30,7 +45,7 @@ def estimate_work(job: JobSpec) -> float:
 
 
 def estimate_split_overhead(job: JobSpec) -> float:
-    """Return the time that ``job`` loses by sending its models between hosts, relative to its training."""
+    """Return the time that ``job`` spends on messages, relative to its training, without timing either."""
     footprint = job.footprint
     samples = SAMPLES_PER_SENT_MODEL * footprint.received_models + footprint.messages + _SAMPLES_PER_ROUND
     return samples / max(1.0, footprint.samples_per_round)
@@ -67,6 +82,11 @@ def _choose_by_load(work: float, speeds: Mapping[str, float], loads: Mapping[str
     return min(speeds, key=lambda name: ((loads[name] + work) / speeds[name], -speeds[name]))
 
 
+def _estimate_time_alone(job: JobSpec) -> float:
+    """Estimate how long ``job`` takes if each of its nodes has a core or a GPU for itself."""
+    return estimate_work(job) / count_usable_cores(job) / (CORES_PER_GPU if may_use_gpu(job) else 1)
+
+
 def estimate_whole_time(jobs: Sequence[JobSpec], speeds: Mapping[str, float]) -> float:
     """Estimate how long ``jobs`` take if each runs entirely on one of the hosts with these ``speeds``."""
     loads = dict.fromkeys(speeds, 0.0)
@@ -76,16 +96,36 @@ def estimate_whole_time(jobs: Sequence[JobSpec], speeds: Mapping[str, float]) ->
         name = _choose_by_load(work, speeds, loads)
         loads[name] += work
         errors[name] = max(errors[name], _WORK_ERROR * work)
-    longest_job = max(estimate_work(job) / count_usable_cores(job) for job in jobs)
+    longest_job = max(map(_estimate_time_alone, jobs))
     return max(longest_job, *((loads[name] + errors[name]) / speed for name, speed in speeds.items()))
 
 
-def estimate_split_time(jobs: Sequence[JobSpec], speeds: Mapping[str, float]) -> float:
-    """Estimate how long ``jobs`` take if each is split over all hosts, which have these ``speeds``."""
-    total = 0.0
+def estimate_split_time(
+    jobs: Sequence[JobSpec],
+    speeds: Mapping[str, float],
+    fractions: Sequence[Mapping[str, float]] | None = None,
+    costs: Mapping[str, SplitCost] = MappingProxyType({}),
+    slowest_core: float = 1.0,
+) -> float:
+    """Estimate how long ``jobs`` take if each is split over the hosts, which have these ``speeds``.
+
+    Args:
+        jobs: all jobs of the run.
+        speeds: the speed of each host, in cores.
+        fractions: for each job, the fraction of its nodes on each host. By default, they follow the speeds.
+        costs: the cost of a split by the name of the arm. By default, messages cost nothing.
+        slowest_core: the relative speed of the slowest core, for which every job waits.
+    """
+    if fractions is None:
+        fractions = [{name: speed / sum(speeds.values()) for name, speed in speeds.items()}] * len(jobs)
+    loads = dict.fromkeys(speeds, 0.0)
     longest = 0.0
-    for job in jobs:
-        work = estimate_work(job) * (1 + estimate_split_overhead(job))
-        total += work
-        longest = max(longest, work / count_usable_cores(job))
-    return max(longest, total / sum(speeds.values()))
+    link_time = 0.0
+    for job, job_fractions in zip(jobs, fractions, strict=True):
+        cost = costs.get(job.arm.name, SplitCost())
+        for name, fraction in job_fractions.items():
+            loads[name] += fraction * (estimate_work(job) + cost.cpu)
+        longest = max(longest, _estimate_time_alone(job) + cost.cpu / job.arm.nodes)
+        link_time += cost.link
+    busiest = max(loads[name] / speed for name, speed in speeds.items() if speed)
+    return max(longest / slowest_core, busiest) + link_time

@@ -16,13 +16,14 @@ from decentral import system
 from decentral.compiler.cpu_support import unsupported_cpu_reason
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.run import JobSpec
+from decentral.launch.hosts.balance import ASSUMED_LINK_BPS
 from decentral.launch.hosts.deploy import CODE, MAX_PARALLEL_HOSTS, PACKAGES, DeploymentPlan, plan_host
 from decentral.launch.hosts.gpu_check import GpuResult
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.remote import ProbeConnection, Unreachable, connect_probes
 from decentral.launch.hosts.requirements import check_facts, format_bytes
 from decentral.launch.hosts.software import Software
-from decentral.launch.hosts.spread import find_eligible_hosts
+from decentral.launch.hosts.spread import OPEN_PORTS_ADVICE, LinkReport, find_eligible_hosts
 
 MEASUREMENT_LIMIT_S = 120.0
 """The time limit for all measurements between hosts together."""
@@ -73,6 +74,22 @@ class Findings:
     unreachable: Mapping[str, str]
     measurements: Mapping[Route, Mapping[str, Any]]
     """The result of each network measurement: ``round_trip_s`` and ``bits_per_s``, or an ``error``."""
+
+    @property
+    def facts(self) -> dict[str, dict[str, Any]]:
+        """The facts of each reachable host, as a run would find them."""
+        return {name: {**each.facts, "versions": each.plan.versions} for name, each in self.reports.items()}
+
+    @property
+    def links(self) -> LinkReport:
+        """The connections that have failed, and the lowest measured bandwidth."""
+        problems = [
+            f"host {' '.join(senders)} cannot reach host {' '.join(receivers)}: {measurement['error']}"
+            for (senders, receivers), measurement in self.measurements.items()
+            if not measurement.get("error", "not measured").startswith("not measured")
+        ]
+        bandwidths = [each["bits_per_s"] for each in self.measurements.values() if "bits_per_s" in each]
+        return LinkReport(problems, min(bandwidths, default=ASSUMED_LINK_BPS))
 
 
 def examine(
@@ -321,20 +338,10 @@ def find_problems(
             yield from (f"host {name}: {text}" for text in report.plan.problems)
         if len(hosts.hosts) > 1 and report.facts["port"] is None:
             yield f"host {name}: {report.facts['why']}; correct bind and ports"
-    for (senders, receivers), measurement in findings.measurements.items():
-        sender, receiver = " ".join(senders), " ".join(receivers)
-        if not (reason := measurement.get("error", "not measured")).startswith("not measured"):
-            yield (
-                f"host {sender} cannot reach host {receiver}: {reason}; check bind and ports of {receiver}, "
-                "and the firewalls between them"
-            )
     if findings.unreachable:
         return
-    facts = {
-        name: {**report.facts, "versions": report.plan.versions} for name, report in findings.reports.items()
-    }
-    if not find_eligible_hosts(jobs, hosts, facts, "auto", inline=False):
-        yield from check_facts(jobs, hosts, facts)
+    if not find_eligible_hosts(jobs, hosts, findings.facts, "auto", inline=False):
+        yield from check_facts(jobs, hosts, findings.facts)
     task = None if data_is_sent else find_task_with_download(jobs)
     for name, report in findings.reports.items():
         if task and not report.facts["data"] and report.plan.host.data is None:
@@ -352,6 +359,9 @@ def find_task_with_download(jobs: Sequence[JobSpec]) -> str | None:
 
 def format_notes(findings: Findings) -> Iterator[str]:
     """Yield remarks on findings that do not prevent a run, such as a host's clock being off."""
+    if problems := findings.links.problems:
+        yield from problems
+        yield f"Only jobs that stay whole can run on these hosts. {OPEN_PORTS_ADVICE}"
     for name, report in findings.reports.items():
         offset_s, uncertainty_s = report.clock_offset_s
         if abs(offset_s) > MAX_CLOCK_SKEW_S + uncertainty_s:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any
 
 from decentral.launch.experiment.run import JobSpec
@@ -116,13 +117,16 @@ def place_job(job: JobSpec, hosts: Hosts, cores: Mapping[str, int] | None = None
 
 
 def place_by_facts(
-    job: JobSpec, hosts: Hosts, facts: Mapping[str, Mapping[str, Any]], turn: int = 0
+    job: JobSpec, hosts: Hosts, facts: Mapping[str, Mapping[str, Any]], turn: int | None = None
 ) -> Placement:
     """Assign the processes of ``job`` to ``hosts``, in proportion to the cores or GPUs in their ``facts``.
 
-    The first nodes go to the host number ``turn``. If simultaneous jobs have different turns, the leftover
-    nodes and the helper processes of these jobs are on different hosts.
+    The first nodes go to the host number ``turn``, which by default follows from the job's seed. The seeds
+    thus put their leftover nodes and helper processes on different hosts. The placement does not depend on
+    other jobs, because hosts may round differently.
     """
+    if turn is None:
+        turn = job.seed - 1
     detected = _get_detected_cores(facts)
     cores = fill_unknown_cores(usable_cores(hosts.hosts, detected))
     speeds = estimate_speeds(job, hosts, facts)
@@ -134,11 +138,20 @@ def place_by_facts(
     return place_job(job, hosts.model_copy(update={"hosts": rotated}), detected)
 
 
-def estimate_speeds(job: JobSpec, hosts: Hosts, facts: Mapping[str, Mapping[str, Any]]) -> dict[str, float]:
-    """Return how fast each of the ``hosts`` trains ``job``, in cores, as far as their ``facts`` are known."""
+def estimate_speeds(
+    job: JobSpec,
+    hosts: Hosts,
+    facts: Mapping[str, Mapping[str, Any]],
+    slow_hosts: Mapping[str, float] = MappingProxyType({}),
+) -> dict[str, float]:
+    """Return how fast each of the ``hosts`` trains ``job``, in cores, as far as their ``facts`` are known.
+
+    ``slow_hosts`` holds the relative speed of a core on the hosts that were measured to be slower.
+    """
     cores = fill_unknown_cores(usable_cores(hosts.hosts, _get_detected_cores(facts)))
     return {
-        host.name: estimate_speed(job, host, cores[host.name], facts.get(host.name, {}))
+        host.name: slow_hosts.get(host.name, 1.0)
+        * estimate_speed(job, host, cores[host.name], facts.get(host.name, {}))
         for host in hosts.hosts
     }
 

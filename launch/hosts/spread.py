@@ -1,44 +1,82 @@
-"""Decide whether each job runs entirely on one host, or has its nodes spread over all hosts."""
+"""Propose whether each job runs entirely on one host, or has its nodes split over all hosts.
+
+``launch/plan/spread_choice.py`` checks a proposed split with measurements.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from math import inf
 from operator import attrgetter
-from typing import Any, Literal, TypeAlias
+from types import MappingProxyType
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from decentral.errors import ConfigError, format_problem
 from decentral.launch.experiment.run import JobSpec
-from decentral.launch.hosts.balance import (
-    count_usable_cores,
-    estimate_split_time,
-    estimate_whole_time,
-    estimate_work,
-)
+from decentral.launch.hosts.balance import SplitCost, estimate_split_time, estimate_whole_time, estimate_work
 from decentral.launch.hosts.hosts import Hosts
-from decentral.launch.hosts.memory import may_use_gpu
-from decentral.launch.hosts.placement import estimate_speeds, place_job
+from decentral.launch.hosts.limits import limit_facts
+from decentral.launch.hosts.placement import estimate_speeds, place_by_facts, place_job
 from decentral.launch.hosts.requirements import check_facts, check_job_on_hosts, estimate_host_memory
 
 Spread: TypeAlias = Literal["auto", "runs", "nodes"]
-MIN_SPEEDUP = 1.05
+MIN_SPEEDUP = 1.2
 """By default, jobs that could stay on single hosts are split only if that promises at least this speedup."""
+OPEN_PORTS_ADVICE = (
+    "To split jobs, open a range of TCP ports between the hosts, with a port for each node, and set ports in "
+    "the hosts file to that range. If a host has another address for this traffic, set bind."
+)
 
 
-def find_eligible_hosts(
+class LinkReport(NamedTuple):
+    """The state of the links between the hosts.
+
+    Attributes:
+        problems: a message for each host that cannot connect to the others.
+        bits_per_s: the bandwidth of the slowest host.
+    """
+
+    problems: Sequence[str]
+    bits_per_s: float = inf
+
+
+class SpreadChoice(NamedTuple):
+    """How a run uses several hosts.
+
+    Attributes:
+        eligible_hosts: the hosts that can run whole jobs. It is empty if the jobs must be split.
+        reason: a clause that says why.
+        is_split: whether the nodes of each job are divided among all hosts.
+        slow_hosts: the relative speed of a core on each host that was measured to be slower than others.
+    """
+
+    eligible_hosts: Sequence[str]
+    reason: str
+    is_split: bool = False
+    slow_hosts: Mapping[str, float] = MappingProxyType({})
+
+    @property
+    def whole_job_hosts(self) -> list[str]:
+        """The hosts that get whole jobs. The list is empty if the jobs are split."""
+        return [] if self.is_split else list(self.eligible_hosts)
+
+    def describe(self, job_count: int) -> str:
+        """Return the line that tells the user what was chosen and why."""
+        return f"{describe_spread(job_count, self.whole_job_hosts)}, because {self.reason}"
+
+
+def propose_spread(
     jobs: Sequence[JobSpec],
     hosts: Hosts,
     facts: Mapping[str, Mapping[str, Any]],
     spread: Spread,
     *,
     inline: bool,
-) -> list[str]:
-    """Decide whether each job runs on a single host, and return the names of the hosts that get such jobs.
+) -> SpreadChoice:
+    """Return how to use the hosts if their cores were equally fast, and if messages cost nothing.
 
-    An empty list means that the nodes of every job are split over all hosts instead.
-
-    With ``spread="auto"``, each job runs on a single host if most hosts have the resources for any one job,
-    and splitting is not expected to be faster. No messages travel between hosts then, and a failed host
-    affects only its own jobs.
+    With ``spread="auto"``, jobs stay whole unless they cannot, or splitting promises a clear gain. No
+    messages travel between hosts then, and a slow or failed host affects only its own jobs.
 
     Args:
         jobs: all jobs of the run.
@@ -53,76 +91,112 @@ def find_eligible_hosts(
     """
     if spread == "nodes":
         if inline:
-            raise ConfigError(
-                format_problem(
-                    "--spread", spread, "--executor inline runs all nodes in one process", "remove one"
-                )
-            )
-        return []
-    eligible = [host.name for host in hosts.hosts if host.share]
-    host_count = len(eligible)
-    reason = ""
-    if any(job.depends_on_machine_speed for job in jobs):
-        reason = "a real-time job needs all cores to keep pace"
-    elif any(host.nodes is not None or host.regions is not None for host in hosts.hosts):
-        reason = f"{hosts.source} assigns nodes to hosts"
-    else:
-        # The jobs of an arm need the same resources, except for disk space, which grows with the rounds. So
-        # it is enough to check the longest job of each arm.
-        longest = {job.arm.name: job for job in sorted(jobs, key=attrgetter("round_bound"))}
-        problems = {
-            name: _find_host_problems(longest.values(), hosts.only(name), facts, inline=inline)
-            for name in eligible
-        }
-        eligible = [name for name in eligible if not problems[name]]
-        reason = "" if eligible else next(iter(problems.values()))[0]
-        # A host that may run out of memory gets whole jobs only if there is no other way.
-        roomy = [
-            name
-            for name in eligible
-            if _has_memory(longest.values(), hosts, name, facts.get(name, {}), inline=inline)
-        ]
-        if roomy or (spread == "auto" and not inline):
-            eligible = roomy
+            problem = "--executor inline runs all nodes in one process"
+            raise ConfigError(format_problem("--spread", spread, problem, "remove one"))
+        return SpreadChoice([], "you chose --spread nodes", is_split=True)
+    eligible, obstacle = _find_whole_job_hosts(jobs, hosts, facts, inline=inline)
+    # A host that may run out of memory gets whole jobs only if there is no other way.
+    roomy = [
+        name
+        for name in eligible
+        if _has_memory(_select_longest(jobs), hosts, name, facts.get(name, {}), inline=inline)
+    ]
     if spread == "runs" or inline:
-        if reason:
-            option = ("--executor", "inline") if inline else ("--spread", "runs")
-            raise ConfigError(
-                format_problem(*option, f"no single host can run a whole job: {reason}", "remove it")
-            )
-        return eligible
-    if reason or not 2 * len(eligible) > host_count > 1:
-        return []
-    return [] if _prefers_split(jobs, hosts, facts, eligible) else eligible
+        option = ("--executor", "inline") if inline else ("--spread", "runs")
+        if obstacle:
+            problem = f"no single host can run a whole job: {obstacle}"
+            raise ConfigError(format_problem(*option, problem, "remove it"))
+        return SpreadChoice(roomy or eligible, f"you chose {' '.join(option)}")
+    if not roomy:
+        return SpreadChoice(
+            [], obstacle or "a whole job may need more memory than any host has", is_split=True
+        )
+    if len(hosts.hosts) == 1:
+        return SpreadChoice([], "there is only one host", is_split=True)
+    return _propose_optional_split(jobs, hosts, facts, roomy)
 
 
-def _prefers_split(
+def _propose_optional_split(
+    jobs: Sequence[JobSpec], hosts: Hosts, facts: Mapping[str, Mapping[str, Any]], eligible: Sequence[str]
+) -> SpreadChoice:
+    """Return the proposal for ``jobs`` that could stay whole on the ``eligible`` hosts."""
+    if estimate_speedup(jobs, hosts, facts, eligible) < MIN_SPEEDUP:
+        return SpreadChoice(eligible, "splitting promises no clear gain")
+    if any(job.training.needs_gpu for job in jobs) and any(each.get("gpus") == 0 for each in facts.values()):
+        return SpreadChoice(eligible, "not every host has a GPU")
+    if problems := check_facts(jobs, hosts, facts):
+        return SpreadChoice(eligible, f"split jobs would not fit ({problems[0]})")
+    return SpreadChoice(eligible, "whole jobs would leave cores idle", is_split=True)
+
+
+def find_eligible_hosts(
+    jobs: Sequence[JobSpec],
+    hosts: Hosts,
+    facts: Mapping[str, Mapping[str, Any]],
+    spread: Spread,
+    *,
+    inline: bool,
+) -> list[str]:
+    """Return the hosts to which ``propose_spread`` gives whole jobs, or an empty list if it splits them."""
+    return propose_spread(jobs, hosts, facts, spread, inline=inline).whole_job_hosts
+
+
+def estimate_speedup(
     jobs: Sequence[JobSpec],
     hosts: Hosts,
     facts: Mapping[str, Mapping[str, Any]],
     eligible: Sequence[str],
-) -> bool:
-    """Return whether to split ``jobs`` over all hosts, although they fit on the ``eligible`` ones."""
-    speeds = estimate_speeds(max(jobs, key=estimate_work), hosts, facts)
-    whole_speeds = {name: speeds[name] for name in eligible}
-    if len(jobs) < sum(speed > 0 for speed in speeds.values()):
-        # Some hosts would stay idle. That is acceptable only if the others have a core per node.
-        cores = min(whole_speeds.values())
-        if len(jobs) == 1 or any(may_use_gpu(job) or count_usable_cores(job) > cores for job in jobs):
-            return True
-    if estimate_whole_time(jobs, whole_speeds) <= MIN_SPEEDUP * estimate_split_time(jobs, speeds):
-        return False
-    if any(job.training.needs_gpu for job in jobs) and any(each.get("gpus") == 0 for each in facts.values()):
-        return False  # Whole jobs can avoid the hosts without a GPU.
-    return not check_facts({job.arm.name: job for job in jobs}.values(), hosts, facts)
+    *,
+    slow_hosts: Mapping[str, float] = MappingProxyType({}),
+    costs: Mapping[str, SplitCost] = MappingProxyType({}),
+) -> float:
+    """Estimate how many times as fast split ``jobs`` are as whole jobs on the ``eligible`` hosts.
+
+    ``slow_hosts`` is explained in ``SpreadChoice``. ``costs`` holds the cost of a split by the arm's name.
+    """
+    speeds = estimate_speeds(max(jobs, key=estimate_work), hosts, facts, slow_hosts)
+    by_seed = {(job.arm.nodes, job.seed): job for job in jobs}
+    placements = {key: place_by_facts(job, hosts, facts) for key, job in by_seed.items()}
+    fractions = {
+        key: {name: len(placement.nodes_on(name)) / placement.n for name in speeds}
+        for key, placement in placements.items()
+    }
+    job_fractions = [fractions[job.arm.nodes, job.seed] for job in jobs]
+    slowest_core = min(slow_hosts.values(), default=1.0)
+    split_time = estimate_split_time(jobs, speeds, job_fractions, costs, slowest_core)
+    return estimate_whole_time(jobs, {name: speeds[name] for name in eligible}) / split_time
+
+
+def _find_whole_job_hosts(
+    jobs: Sequence[JobSpec], hosts: Hosts, facts: Mapping[str, Mapping[str, Any]], *, inline: bool
+) -> tuple[list[str], str]:
+    """Return the hosts that can run any one of ``jobs``, and the reason if there are none."""
+    if any(job.depends_on_machine_speed for job in jobs):
+        return [], "a real-time job needs all cores to keep pace"
+    if any(host.nodes is not None or host.regions is not None for host in hosts.hosts):
+        return [], f"{hosts.source} assigns nodes to hosts"
+    problems = {
+        host.name: _find_host_problems(_select_longest(jobs), hosts.only(host.name), facts, inline=inline)
+        for host in hosts.hosts
+        if host.share
+    }
+    eligible = [name for name in problems if not problems[name]]
+    return eligible, "" if eligible else next(iter(problems.values()))[0]
+
+
+def _select_longest(jobs: Sequence[JobSpec]) -> list[JobSpec]:
+    """Return the longest job of each arm. It needs the most disk space, and the same other resources."""
+    return list({job.arm.name: job for job in sorted(jobs, key=attrgetter("round_bound"))}.values())
 
 
 def _has_memory(
     jobs: Iterable[JobSpec], hosts: Hosts, name: str, facts: Mapping[str, Any], *, inline: bool
 ) -> bool:
     """Return whether the estimated memory of each whole job is free on the host ``name``."""
+    alone = hosts.only(name)
+    facts = limit_facts(facts, alone.hosts[0].cores, alone.hosts[0].memory_bytes)
     for job in jobs:
-        placement = place_job(job, hosts.only(name), {name: facts.get("cores", 1)})
+        placement = place_job(job, alone, {name: facts.get("cores", 1)})
         needed = estimate_host_memory(job, placement, name, inline=inline).total
         if needed > facts.get("memory_available", needed):
             return False
@@ -143,9 +217,9 @@ def describe_spread(job_count: int, whole_job_hosts: Sequence[str]) -> str:
         job_count: the number of jobs.
         whole_job_hosts: the hosts that run whole jobs. It is empty if every job is split over the hosts.
     """
-    if whole_job_hosts:
-        return (
-            f"each of the {job_count} jobs runs entirely on one of {len(whole_job_hosts)} hosts (--spread "
-            "nodes splits jobs across hosts)"
-        )
-    return "the nodes of each job are spread over the hosts"
+    if not whole_job_hosts:
+        return "the nodes of each job are spread over the hosts"
+    subject = "the job runs" if job_count == 1 else f"each of the {job_count} jobs runs"
+    if len(whole_job_hosts) == 1:
+        return f"{subject} entirely on {whole_job_hosts[0]}"
+    return f"{subject} entirely on one of {len(whole_job_hosts)} hosts"

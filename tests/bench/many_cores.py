@@ -7,15 +7,18 @@ default experiment is five_algorithms with fewer rounds. The script prints one J
 * span_s: the time from the first training step to the last evaluation.
 * busy_cores: work_s / span_s. efficiency: busy_cores / all cores.
 * busy_by_tenth: the busy cores in each tenth of the span. Check it before you extrapolate a short run.
+* spread: the run's line that says whether it has split the jobs.
+* choice_s: the time of the measurements for that choice. It precedes the span, and is not stretched.
 * hosts: each host's work, the time at which it ended, and the most processes that computed at once.
 
-All these times are divided by --stretch. Several hosts need root and openssh (tests/lab/README.md).
+The other times are divided by --stretch. Several hosts need root and openssh (tests/lab/README.md).
 On a busy machine, raise --stretch until the result stops changing.
 """
 
 import argparse
 import json
 import os
+import re
 import shutil
 import site
 import subprocess
@@ -93,6 +96,8 @@ def parse_options():
     add("--stretch", type=float, default=1.0, help="sleep this many times longer, for a busy machine")
     add("--trainers", action="store_true", help="train in the trainers instead of the nodes' processes")
     add("--full-payloads", action="store_true", help="really send 360 kB per model")
+    add("--link-mbps", type=float, help="limit the link of each host")
+    add("--slow-host", type=int, help="the number of a host whose cores are half as fast")
     add("--counted", action="store_true", help="simulate the wall clock of one job on one host; exact")
     add("--delay-ms", type=float, default=0.0, help="with --counted: one-way delay between processes")
     add("--checkout", type=Path, default=ROOT, help="the code to measure")
@@ -126,6 +131,7 @@ def write_experiment(folder, options):
         "value_bytes": MODEL_BYTES // values,
         "in_node": not options.trainers,
         "counted": options.counted,
+        "slow_host": f"h{options.slow_host}" if options.slow_host else "",
         "delay_s": options.delay_ms / 1000 * options.stretch,
     }
     limit = f"time_limit_s = {options.rounds * ROUND_S - 1e-6:.6f}"
@@ -194,6 +200,8 @@ def main():
             lab = stack.enter_context(Lab(len(options.cores), shown=[*python_folders(), folder / "python"]))
             command += ["--hosts", write_hosts(lab, folder / "hosts.toml", python=python)]
             logs = [lab.disk(i, str(log)) for i in lab.hosts]
+            for i in lab.hosts if options.link_mbps else ():
+                lab.limit_bandwidth(i, options.link_mbps)
         start_s = time.monotonic()
         variables = os.environ | {"PYTHONPATH": str(options.checkout.resolve())}
         run = subprocess.run(
@@ -201,13 +209,19 @@ def main():
         )
         if run.returncode:
             sys.exit(run.stdout[-3000:] + run.stderr[-3000:])
-        result = summarize([read_lines(each) for each in logs], options)
+        # The run folder is created after the trials by which the run chooses whether to split its jobs.
+        created_s = 0 if options.counted else next(folder.glob("runs/*/resolved.json")).stat().st_mtime
+        pieces = [read_lines(each) for each in logs]
+        result = summarize([[piece for piece in log if piece[2] >= created_s] for log in pieces], options)
+        trials_s = created_s - min(piece[2] for log in pieces for piece in log)
+        result["choice_s"] = round(max(0.0, trials_s), 1)
         if not options.counted:
             ends = [read_lines(each)[-1] for each in sorted(folder.glob("runs/*/*/*/network.jsonl"))]
             result["timekeepers_cpu_s"] = round(sum(end["cpu_s"] for end in ends), 2)
             jobs = json.loads(next(folder.glob("runs/*/manifest.json")).read_text())["jobs"]
             result["job_s"] = {job["arm"]: round(job.get("wall_s", 0) / options.stretch) for job in jobs}
         if lab is not None:
+            result["spread"] = re.search(r".*(runs entirely|are spread).*", run.stdout + run.stderr)[0]
             links = [
                 json.loads(lab.exec(i, "ip", "-s", "-j", "link", "show", "eth0").stdout) for i in lab.hosts
             ]

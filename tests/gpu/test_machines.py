@@ -160,7 +160,7 @@ def test_hosts_with_and_without_a_gpu_share_a_run(machine: Machine) -> None:
         file.write('[[host]]\nname = "here"\nlocal = true\nbind = "127.0.0.1"\n')
     arguments = "run", "gpu.toml", "--hosts", "hosts.toml", "--no-report", "--out", "out"
     machine.write({"split": ADAM | {"train.device": "auto"}})
-    assert "different devices (CPU, strict test GPU)" in machine.call(*arguments)
+    assert "different devices (CPU, strict test GPU)" in machine.call(*arguments, "--spread", "nodes")
     # The CPU arm's compiled trial draws other dropout masks. That is no sign of different data.
     compiled = {"data.name": "gpu_tasks:DROPOUT", "train.compile": True, "train.lr": 0.5}
     machine.write({"gpu": compiled | ON_GPU, "cpu": compiled})

@@ -79,7 +79,7 @@ def test_custom_algorithm_runs_locally_on_hosts_and_after_resume(
     for name in ("h1", "h2"):
         lab.host(name)
     (tmp_path / "hosts.toml").write_text(HOSTS)
-    launch(toml, "--out", tmp_path / "there", "--hosts", tmp_path / "hosts.toml")
+    launch(toml, "--out", tmp_path / "there", "--hosts", tmp_path / "hosts.toml", "--spread", "nodes")
     remote_run, remote_manifest = load_single_run(tmp_path / "there")
     assert remote_manifest["modules"] == modules
     assert read_models(remote_run) == read_models(run)

@@ -124,7 +124,7 @@ def test_hosts_that_cannot_listen_are_reported(lab: Lab) -> None:
         result = run_doctor(lab, host_entry("a", f'ports = "{port}-{port}"', "cores = 1") + other)
     assert result.exit_code == 3, result.output
     assert f"host a: no port in {port}-{port} is available; correct bind and ports" in result.stderr
-    assert "b cannot reach host a: no port in" in result.stderr
+    assert "b cannot reach host a: no port in" in result.stdout
     assert "host b: cannot listen on bind = 192.0.2.7: Cannot assign requested address" in result.stderr
 
 

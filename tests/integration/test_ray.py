@@ -28,6 +28,7 @@ from tests.support.fleets import clean_up_after_killed_agent
 from tests.support.folder_hosts import Lab, checkout, lab
 from tests.support.lab_faults import (
     RECOVER_QUICKLY,
+    SPLIT,
     STOP_ON_FAILURE,
     assert_finishes_undisturbed,
     run_undisturbed,
@@ -105,7 +106,7 @@ def test_spread_job_restarts_without_a_lost_ray_node(tmp_path: Path) -> None:
     expected = run_undisturbed(tmp_path / "here", experiment)
     with (
         start_cluster() as found,
-        Run(tmp_path / "run", experiment, "--ray", "auto", *RECOVER_QUICKLY) as run,
+        Run(tmp_path / "run", experiment, "--ray", "auto", *SPLIT, *RECOVER_QUICKLY) as run,
     ):
         run.wait_for_checkpoints()
         ray_node_id = kill_last_ray_node(found)
@@ -119,7 +120,7 @@ def test_the_same_bits_as_in_one_process(raylets: dict[str, int], tmp_path: Path
     with Run(tmp_path / "inline", short_experiment(), "--executor", "inline") as run:
         assert run.wait_for_exit() == 0, run.output
         expected = [(run.digests(arm), run.metrics(arm)) for arm in ("synchronous", "asynchronous")]
-    with Run(tmp_path / "ray", short_experiment(), "--ray", "auto") as run:
+    with Run(tmp_path / "ray", short_experiment(), "--ray", "auto", *SPLIT) as run:
         assert run.wait_for_exit(200) == 0, run.output
         assert len(run.manifest["hosts"]) == 3
         assert [(run.digests(arm), run.metrics(arm)) for arm in ("synchronous", "asynchronous")] == expected
@@ -173,7 +174,7 @@ def test_remote_program_exits_when_its_channel_closes(host: Host) -> None:
 
 @pytest.mark.exhaustive
 def test_nothing_survives_a_killed_launcher(raylets: dict[str, int], tmp_path: Path) -> None:
-    with Run(tmp_path, endless_experiment(nodes=NODES), "--ray", "auto") as run:
+    with Run(tmp_path, endless_experiment(nodes=NODES), "--ray", "auto", *SPLIT) as run:
         run.wait_for_first_round(NODES)
         nodes = [psutil.Process(lines[0]["pid"]) for lines in run.node_events().values()]
         parents = [each for node in nodes for each in node.parents()]
@@ -200,7 +201,9 @@ def kill_last_ray_node(raylets: dict[str, int]) -> str:
 
 @pytest.mark.exhaustive
 def test_a_lost_ray_node_is_the_cause(raylets: dict[str, int], tmp_path: Path) -> None:
-    with Run(tmp_path, endless_experiment(nodes=NODES, on_node_failure="stop"), "--ray", "auto") as run:
+    with Run(
+        tmp_path, endless_experiment(nodes=NODES, on_node_failure="stop"), "--ray", "auto", *SPLIT
+    ) as run:
         run.wait_for_first_round(NODES)
         ray_node_id = kill_last_ray_node(raylets)
         assert run.wait_for_exit() == 4, run.output

@@ -12,6 +12,7 @@ from tests.lab.experiments import endless_experiment, short_experiment
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import Run
+from tests.support.lab_faults import SPLIT
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.lab, pytest.mark.exhaustive, pytest.mark.timeout(600)]
@@ -39,9 +40,9 @@ def test_run_survives_the_end_of_other_ssh_sessions(lab3: Lab, tmp_path: Path) -
     experiment = endless_experiment(nodes=4)
     with open_terminal(lab3, config, 1) as login:
         wait_for("the login", (tmp_path / lab3.network.address(1)).exists, 30)
-        with Run(tmp_path / "first", experiment, "--hosts", hosts) as first:
+        with Run(tmp_path / "first", experiment, "--hosts", hosts, *SPLIT) as first:
             first.wait_for_first_round(4)
-            with Run(tmp_path / "second", experiment, "--hosts", hosts) as second:
+            with Run(tmp_path / "second", experiment, "--hosts", hosts, *SPLIT) as second:
                 second.wait_for_first_round(4)
                 first.process.send_signal(signal.SIGINT)
                 assert first.wait_for_exit() == 5, first.output
@@ -65,7 +66,7 @@ def test_run_uses_a_shared_connection_if_it_cannot_log_in(lab3: Lab, tmp_path: P
     with open_terminal(lab3, config, 1) as one, open_terminal(lab3, config, 2) as other:
         for i in (1, 2):
             wait_for("the login", (tmp_path / lab3.network.address(i)).exists, 30)
-        with Run(tmp_path / "run", short_experiment(), "--hosts", hosts) as run:
+        with Run(tmp_path / "run", short_experiment(), "--hosts", hosts, *SPLIT) as run:
             assert run.wait_for_exit() == 0, run.output
         assert one.poll() is other.poll() is None
         one.terminate()

@@ -16,7 +16,7 @@ from tests.lab.fixtures import ORPHAN_TIMEOUT_S
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import Run, find_agent, pause_node, read_json_lines
-from tests.support.lab_faults import GRACE_S, inject_fault, kill_node
+from tests.support.lab_faults import GRACE_S, SPLIT, inject_fault, kill_node
 from tests.support.tiers import alternate, mark_exhaustive
 from tests.support.waiting import wait_for
 
@@ -53,7 +53,7 @@ def test_first_cause_is_named(fault: str, asynchronous: bool, lab3: Lab, tmp_pat
     inject, cause, within_s = FAULTS[fault]
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     experiment = endless_experiment(asynchronous=asynchronous, on_node_failure="stop")
-    with Run(tmp_path / "run", experiment, "--hosts", hosts) as run:
+    with Run(tmp_path / "run", experiment, "--hosts", hosts, *SPLIT) as run:
         manifest, noticed_s = inject_fault(run, lab3, fault, inject)
         assert (manifest["state"], manifest["exit_code"]) == ("failed", 4)
         assert re.search(cause, manifest["cause"], re.DOTALL), manifest["cause"]
@@ -62,7 +62,7 @@ def test_first_cause_is_named(fault: str, asynchronous: bool, lab3: Lab, tmp_pat
 
 def test_interrupted_launcher_stops_all_hosts_and_writes_report(lab3: Lab, tmp_path: Path) -> None:
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
-    with Run(tmp_path / "run", endless_experiment(), "--hosts", hosts, report=True) as run:
+    with Run(tmp_path / "run", endless_experiment(), "--hosts", hosts, *SPLIT, report=True) as run:
         manifest, _ = inject_fault(
             run, lab3, "SIGINT", lambda lab, run: run.process.send_signal(signal.SIGINT)
         )
@@ -82,7 +82,7 @@ def test_killed_launcher_leaves_no_processes_on_hosts(
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     grace = {"outage_timeout_s": GRACE_S} if on_node_failure == "restart" else {}
     experiment = endless_experiment(on_node_failure=on_node_failure, **grace)
-    with Run(tmp_path / "run", experiment, "--hosts", hosts) as run:
+    with Run(tmp_path / "run", experiment, "--hosts", hosts, *SPLIT) as run:
         run.wait_for_first_round()
         if cable == "out":
             lab3.pull_cable(3)
@@ -96,7 +96,9 @@ def test_logs_are_collected_until_shortly_before_a_power_cut(lab3: Lab, tmp_path
     """The collected logs lag behind the dead host's disk by at most ``MAX_LOG_LAG_S``."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder="/srv/late")
     # Use few nodes, so that they do not all wait for a CPU.
-    with Run(tmp_path / "run", endless_experiment(nodes=4, on_node_failure="stop"), "--hosts", hosts) as run:
+    with Run(
+        tmp_path / "run", endless_experiment(nodes=4, on_node_failure="stop"), "--hosts", hosts, *SPLIT
+    ) as run:
         run.wait_for_first_round(4)
         lost_nodes = run.nodes_on("h3")
         reached = {node: len(lines) + 100 for node, lines in run.node_events().items()}
@@ -125,7 +127,7 @@ def test_full_disk_on_a_host_is_reported_as_the_cause(lab3: Lab, tmp_path: Path)
     lab3.host(2).mount_small_disk(disk, 64)
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder=disk)
     # Limit the rounds, because the launcher refuses a run that would not fit on the disk.
-    with Run(tmp_path / "run", endless_experiment(rounds=15_000), "--hosts", hosts) as run:
+    with Run(tmp_path / "run", endless_experiment(rounds=15_000), "--hosts", hosts, *SPLIT) as run:
         run.wait_for_first_round()
         with pause_node(lab3, run, 1):
             filling = lab3.exec(2, "dd", "if=/dev/zero", f"of={disk}/filler", "bs=4k", check=False)

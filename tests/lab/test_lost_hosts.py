@@ -11,7 +11,7 @@ from tests.lab.experiments import endless_experiment, long_experiment
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import START_TIMEOUT_S, Run, inline_results, pause_node, read_json_lines
-from tests.support.lab_faults import STOP_ON_FAILURE
+from tests.support.lab_faults import SPLIT, STOP_ON_FAILURE
 from tests.support.tiers import mark_exhaustive
 from tests.support.waiting import wait_for
 
@@ -37,7 +37,7 @@ def test_run_continues_without_the_nodes_of_a_lost_host(
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     asynchronous = strike is pull_cable
     experiment = endless_experiment(asynchronous=asynchronous, rounds=ROUNDS, on_node_failure="continue")
-    with Run(tmp_path / "run", experiment, "--hosts", hosts) as run:
+    with Run(tmp_path / "run", experiment, "--hosts", hosts, *SPLIT) as run:
         run.wait_for_first_round()
         lost_nodes = set(run.nodes_on("h2"))
         assert 0 < len(lost_nodes) < 12
@@ -67,7 +67,7 @@ def test_run_resumes_from_a_checkpoint_on_other_hosts(lab3: Lab, tmp_path: Path)
     expected = inline_results(tmp_path / "here", long_experiment(ROUNDS))
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     experiment = long_experiment(ROUNDS, checkpoint_every=CHECKPOINT_EVERY)
-    with Run(tmp_path / "run", experiment, "--hosts", hosts, "--spread", "nodes", *STOP_ON_FAILURE) as run:
+    with Run(tmp_path / "run", experiment, "--hosts", hosts, *SPLIT, *STOP_ON_FAILURE) as run:
         run.wait_for_first_round(arm="asynchronous")
         wait_for(
             "the first arm is not done", lambda: run.manifest["jobs"][0]["state"] == "done", START_TIMEOUT_S
@@ -79,7 +79,7 @@ def test_run_resumes_from_a_checkpoint_on_other_hosts(lab3: Lab, tmp_path: Path)
         assert run.wait_for_exit() == 4, run.output
         before = read_start_times(run, "synchronous")
         two_hosts = write_hosts(lab3, tmp_path / "two.toml", hosts=(1, 3))
-        resumed = run.resume("--hosts", two_hosts)
+        resumed = run.resume("--hosts", two_hosts, *SPLIT)
         assert resumed.returncode == 0, resumed.stdout
         assert run.results == expected
         assert read_start_times(run, "synchronous") == before, "a finished arm is not run again"

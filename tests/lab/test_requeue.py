@@ -141,7 +141,7 @@ def test_array_task_continues_its_own_part(submitter: Submitter, tmp_path: Path)
 def test_time_limit_saves_and_requeues_but_scancel_does_not_requeue(submitter: Submitter) -> None:
     """Slurm itself sends the signal, within a minute. The run has no checkpoint before the signal."""
     (submitter.folder / "my.toml").write_text(endless_experiment(nodes=4, rounds=100_000))
-    job = submitter.submit(["-N2", "--time=5"], "my.toml", *OPTIONS)
+    job = submitter.submit(["-N2", "--time=5"], "my.toml", *OPTIONS, "--spread", "nodes")
     wait_for("no stop", lambda: "saving a checkpoint before stopping" in submitter.log, TIMEOUT_S)
     submitter.start_after_requeue(job)
     resumed = re.compile(r"resuming from checkpoint 1, round [1-9].*hosts: running", re.DOTALL)

@@ -17,12 +17,12 @@ from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import START_TIMEOUT_S, Results, Run, inline_results, pause_node
 from tests.lab.requirements import find_compiler
+from tests.support.lab_faults import SPLIT
 from tests.support.tiers import mark_exhaustive
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 EXPERIMENTS = {"quadratic": short_experiment(), "digits": digits_experiment()}
-SPLIT = "--spread", "nodes"
 
 
 @pytest.fixture(scope="module")

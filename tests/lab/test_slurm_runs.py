@@ -13,6 +13,7 @@ from tests.lab.launching import START_TIMEOUT_S, Run, has_active_job, inline_res
 from tests.lab.slurm import Slurm
 from tests.support.lab_faults import (
     RECOVER_QUICKLY,
+    SPLIT,
     STOP_ON_FAILURE,
     assert_finishes_undisturbed,
     run_undisturbed,
@@ -26,7 +27,12 @@ HOST_DETECTION_S = 10.0
 def test_three_hosts(slurm3: Slurm, tmp_path: Path) -> None:
     expected = inline_results(tmp_path / "here", short_experiment())
     with Run(
-        tmp_path / "run", short_experiment(), "--slurm", before=("salloc", "-N3"), variables=slurm3.variables
+        tmp_path / "run",
+        short_experiment(),
+        "--slurm",
+        *SPLIT,
+        before=("salloc", "-N3"),
+        variables=slurm3.variables,
     ) as run:
         assert run.wait_for_exit(300) == 0, run.output
         assert run.results == expected
@@ -42,6 +48,7 @@ def test_power_cut_of_a_slurm_node_is_detected_quickly(
         tmp_path / "run",
         endless_experiment(on_node_failure="stop"),
         "--slurm",
+        *SPLIT,
         before=("salloc", "-N3"),
         variables=slurm3.variables,
     ) as run:
@@ -83,7 +90,7 @@ def test_spread_job_restarts_without_a_lost_slurm_node(slurm3: Slurm, tmp_path: 
     experiment = finite_experiment(250)
     expected = run_undisturbed(tmp_path / "here", experiment)
     before = ("salloc", "-N3", "--no-kill")
-    options = "--slurm", *RECOVER_QUICKLY
+    options = "--slurm", *SPLIT, *RECOVER_QUICKLY
     with Run(tmp_path / "run", experiment, *options, before=before, variables=slurm3.variables) as run:
         run.wait_for_checkpoints()
         slurm3.lab.power_cut(3)

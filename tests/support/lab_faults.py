@@ -25,6 +25,8 @@ Output: TypeAlias = list[list[dict[str, Any]]]
 
 GRACE_S = 4
 """A short ``run.outage_timeout_s`` that a busy machine does not exceed by itself."""
+SPLIT = "--spread", "nodes"
+"""By default, the tiny jobs of these tests would stay on single hosts."""
 STOP_ON_FAILURE = "--set", "run.on_node_failure=stop"
 RECOVER_QUICKLY = "--set", f"run.outage_timeout_s={GRACE_S}", "--set", "checkpoint.auto_every_s=0.5"
 

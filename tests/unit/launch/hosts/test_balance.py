@@ -40,8 +40,8 @@ def make_hosts(cores):
     [
         pytest.param([16] * 3, [10] * 9, LONG_ROUNDS, False, id="equal loads"),
         pytest.param([16] * 3, [10] * 4, LONG_ROUNDS, True, id="one host would end alone"),
-        pytest.param([16] * 3, [10] * 4, SHORT_ROUNDS, False, id="messages cost more than waiting"),
-        pytest.param([16] * 3, [12, 12, 12, 2, 2], LONG_ROUNDS, True, id="five algorithms"),
+        pytest.param([16] * 3, [12, 12, 12, 2, 2], LONG_ROUNDS, False, id="three long jobs on three hosts"),
+        pytest.param([16] * 6, [12, 12, 12, 2, 2], LONG_ROUNDS, True, id="three long jobs on six hosts"),
         pytest.param([16] * 3, [30, 1, 1], LONG_ROUNDS, True, id="one long job"),
         pytest.param([64] * 3, [30, 1, 1], LONG_ROUNDS, False, id="a core per node"),
         pytest.param([16, 8, 8], [10] * 3, LONG_ROUNDS, True, id="unequal hosts"),
@@ -50,7 +50,7 @@ def make_hosts(cores):
         pytest.param([32] * 10, [10] * 5, SHORT_ROUNDS, False, id="few jobs with a core per node"),
     ],
 )
-def test_jobs_are_split_if_that_is_faster(cores, rounds, samples, is_split):
+def test_a_split_is_proposed_if_whole_jobs_would_leave_cores_idle(cores, rounds, samples, is_split):
     spec = make_spec(samples=samples)
     jobs = [replace(spec, footprint=spec.footprint._replace(rounds=count)) for count in rounds]
     assert (not find_eligible_hosts(jobs, make_hosts(cores), {}, "auto", inline=False)) == is_split
@@ -106,8 +106,8 @@ def test_hosts_get_nodes_in_proportion_to_their_cores_or_gpus(device, expected):
     assert [len(placement.nodes_on(name)) for name in facts] == expected
 
 
-def test_simultaneous_jobs_put_their_extra_processes_on_different_hosts():
-    placements = [place_by_facts(make_spec(nodes=4), make_hosts([8] * 3), {}, turn) for turn in range(3)]
+def test_seeds_put_their_extra_processes_on_different_hosts():
+    placements = [place_by_facts(make_spec(nodes=4, seed=seed), make_hosts([8] * 3), {}) for seed in (1, 2, 3)]
     assert Counter(host for each in placements for host in each.host_of.values()) == {
         "h0": 6,
         "h1": 6,

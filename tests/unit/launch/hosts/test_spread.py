@@ -37,18 +37,18 @@ def choose(kinds: str, jobs: int, spread: Spread, *, inline: bool = False, clock
     ("kinds", "jobs", "spread", "eligible"),
     [
         ("good good good", 3, "auto", "abc"),
-        ("good good good", 2, "auto", ""),
+        ("good good good", 1, "auto", ""),
         ("good", 9, "auto", ""),
-        ("good full good", 3, "auto", "ac"),
-        ("good full good", 2, "auto", ""),
-        ("good full good full", 9, "auto", ""),
+        ("good full good", 4, "auto", "ac"),
+        ("good full good full", 9, "auto", "ac"),
+        ("full full", 9, "auto", ""),
         ("good idle good", 2, "auto", "ac"),
         ("good assigned", 9, "auto", ""),
         ("full full good", 1, "runs", "c"),
         ("good good", 9, "nodes", ""),
     ],
 )
-def test_jobs_stay_whole_if_there_are_enough_jobs_and_most_hosts_fit(
+def test_jobs_stay_whole_on_the_hosts_that_fit_if_there_are_enough_jobs(
     kinds: str, jobs: int, spread: Spread, eligible: str
 ) -> None:
     assert choose(kinds, jobs, spread) == eligible

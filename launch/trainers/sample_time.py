@@ -1,0 +1,84 @@
+"""Time a few training steps, so that the launcher can decide how to divide the work among hosts."""
+
+from __future__ import annotations
+
+import signal
+import sys
+import time
+from dataclasses import replace
+from statistics import median
+
+import numpy as np
+from threadpoolctl import threadpool_limits
+
+from decentral.breakpoints import skip_breakpoints
+from decentral.errors import RunFailed
+from decentral.launch.experiment.run import TrainingSpec
+from decentral.launch.process.failure import error_report
+from decentral.launch.process.forking import fork
+from decentral.launch.process.torch_children import can_fork_torch
+from decentral.launch.protocol import FROM_POOL, ErrorReport, FromPool, Measured
+from decentral.seeding import Seeds
+from decentral.system import CAN_FORK_AFTER_TORCH
+from decentral.training.interfaces import LoadedTask
+from decentral.transport.channels import Channel
+
+_MIN_CALL_S = 0.05
+"""The shortest call that is timed, unless a whole round is shorter."""
+_CALLS = 3
+
+
+def measure_sample_s(training: TrainingSpec, loaded: LoadedTask) -> float:
+    """Return the seconds that one core of this machine needs to train on one sample.
+
+    The number of timed steps varies, so they run in a fork, from which nothing reaches a job. Where a fork is
+    unsafe, the trainers do not inherit this process's state either.
+
+    Raises:
+        RunFailed: the training has failed.
+    """
+    if not (CAN_FORK_AFTER_TORCH and can_fork_torch()):
+        return _time_steps(training, loaded)
+
+    def answer(parent: Channel[FromPool, FromPool]) -> None:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # At Ctrl-C, the parent kills this process.
+        threadpool_limits(1)  # A fork lacks the thread pools of its parent.
+        if (torch := sys.modules.get("torch")) is not None:
+            torch.set_num_threads(1)
+        try:
+            parent.send(Measured({"sample_s": _time_steps(training, loaded)}))
+        except Exception as error:  # The user's code may raise anything.
+            parent.send(error_report(error))
+
+    child = fork(answer, FROM_POOL, FROM_POOL)
+    try:
+        reply = child.channel.receive()
+    except EOFError:
+        reply = ErrorReport("a trial of the training has crashed")
+    finally:
+        child.kill_and_wait()
+    if isinstance(reply, ErrorReport):
+        raise RunFailed(reply.message)
+    assert isinstance(reply, Measured)
+    return float(reply.values["sample_s"])
+
+
+@skip_breakpoints()
+def _time_steps(training: TrainingSpec, loaded: LoadedTask) -> float:
+    sample_count = max(1, loaded.examples.count // training.nodes)
+    batch = min(training.sgd.batch, sample_count)
+    round_steps = training.local_steps_for(sample_count)
+    learner = loaded.learner(np.arange(sample_count // batch * batch), replace(training.trial_sgd, threads=1))
+    learner.x[:] = loaded.initial(0)
+    rng = Seeds(0).rng("warm-up")
+
+    def time_call_s(steps: int) -> float:
+        start_s = time.perf_counter()
+        learner.train(steps, rng)
+        return time.perf_counter() - start_s
+
+    time_call_s(1)  # The first step may compile the model.
+    steps = 1
+    while steps < round_steps and time_call_s(steps) < _MIN_CALL_S:
+        steps = min(2 * steps, round_steps)
+    return median(time_call_s(steps) for _ in range(_CALLS)) / (steps * batch)
