@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +12,7 @@ from decentral.errors import ConfigError
 from decentral.launch.experiment.run import Footprint
 from decentral.launch.hosts.balance import choose_host, get_start_order
 from decentral.launch.hosts.hosts import Host, Hosts, load_hosts
-from decentral.launch.hosts.limits import confine_to_cores, limit_facts, parse_memory
+from decentral.launch.hosts.limits import limit_facts, parse_memory
 from decentral.launch.hosts.placement import place_by_facts
 from decentral.launch.hosts.requirements import count_split_jobs
 from decentral.launch.hosts.spread import find_eligible_hosts
@@ -147,13 +146,3 @@ def test_the_lower_of_the_option_and_the_hosts_file_applies(tmp_path):
 def test_an_invalid_limit_is_refused(limit):
     with pytest.raises(ConfigError, match=f"^{next(iter(limit))} = "):
         RunOptions(Path(), (), **limit)
-
-
-@pytest.mark.linux
-def test_a_limited_run_takes_the_idle_cores(monkeypatch):
-    chosen = []
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {1, 2, 3, 4})
-    monkeypatch.setattr(os, "sched_setaffinity", lambda pid, cores: chosen.extend(cores))
-    monkeypatch.setattr("psutil.cpu_percent", lambda *_, **__: [0, 100, 3, 90, 0])
-    confine_to_cores(2)
-    assert sorted(chosen) == [2, 4]
