@@ -106,7 +106,9 @@ def test_hosts_get_nodes_in_proportion_to_their_cores_or_gpus(device, expected):
 
 
 def test_seeds_put_their_extra_processes_on_different_hosts():
-    placements = [place_by_facts(make_spec(nodes=4, seed=seed), make_hosts([8] * 3), {}) for seed in (1, 2, 3)]
+    placements = [
+        place_by_facts(make_spec(nodes=4, seed=seed), make_hosts([8] * 3), {}) for seed in (1, 2, 3)
+    ]
     assert Counter(host for each in placements for host in each.host_of.values()) == {
         "h0": 6,
         "h1": 6,
