@@ -99,12 +99,17 @@ class PendingRequest(NamedTuple):
 
 @dataclass(eq=False)
 class TrainerProcess:
-    """A trainer, with the requests that it is handling, and the number of nodes whose home it is."""
+    """A trainer, with the requests that it is handling, and the number of nodes whose home it is.
+
+    An *outdated* trainer was forked before the pool loaded its newest task, and would have to load its own
+    copy of that task's data. Only the nodes that need this trainer still use it.
+    """
 
     child: Child[protocol.FromTrainer, protocol.ToTrainer]
     device: str
     work: list[PendingRequest] = field(default_factory=list)
     residents: int = 0
+    is_outdated: bool = False
 
 
 class Dispatcher:
@@ -145,11 +150,22 @@ class Dispatcher:
 
     def replace_trainer(self, dead: TrainerProcess) -> None:
         """Start a trainer in place of one that has died. Its nodes get new homes with their next requests."""
-        self.trainers.remove(dead)
-        for job in self._jobs:
-            job.homes = {node: home for node, home in job.homes.items() if home is not dead}
-            job.last_trainers = {node: last for node, last in job.last_trainers.items() if last is not dead}
+        self._remove_trainer(dead)
         self._add_trainer(dead.device)
+
+    def remove_outdated_trainers(self) -> list[TrainerProcess]:
+        """Remove and return the outdated trainers that can exit now. New trainers start when they are needed.
+
+        A trainer must stay while it is busy, or while it is the home of a node that cannot export its state.
+        """
+        idle = [trainer for trainer in self.trainers if trainer.is_outdated and not trainer.work]
+        if not idle:
+            return []
+        needed = {home for job in self._jobs if not job.trainer.resumable for home in job.homes.values()}
+        removed = [trainer for trainer in idle if trainer not in needed]
+        for trainer in removed:
+            self._remove_trainer(trainer)
+        return removed
 
     def add_request(self, pending: PendingRequest) -> None:
         """Queue a request. If its node needs a home, give it the trainer with the fewest such nodes."""
@@ -157,10 +173,9 @@ class Dispatcher:
         job = pending.job
         if pending.request.node in job.homes or not _needs_home(pending):
             return
-        home = min(
-            self._list_usable_trainers(job), key=lambda trainer: (trainer.residents, bool(trainer.work))
-        )
-        if home.residents and self._can_grow(job):
+        usable = self._list_usable_trainers(job)
+        home = min(usable, key=lambda trainer: (trainer.residents, bool(trainer.work)), default=None)
+        if home is None or (home.residents and self._can_grow(job)):
             home = self._add_trainer("cpu")
         home.residents += 1
         job.homes[pending.request.node] = home
@@ -272,16 +287,22 @@ class Dispatcher:
 
     def _list_usable_trainers(self, job: PoolJob) -> list[TrainerProcess]:
         """Return the trainers for ``job``. If its steps need much memory, it may use only the first few."""
-        trainers = [trainer for trainer in self.trainers if trainer.device in job.devices]
+        trainers = [each for each in self.trainers if each.device in job.devices and not each.is_outdated]
         return trainers[: self._get_max_trainers(job)] if job.devices == ["cpu"] else trainers
 
     def _count_trainers(self, device: str) -> int:
-        return sum(trainer.device == device for trainer in self.trainers)
+        return sum(trainer.device == device and not trainer.is_outdated for trainer in self.trainers)
 
     def _add_trainer(self, device: str) -> TrainerProcess:
         trainer = self._start_trainer(device)
         self.trainers.append(trainer)
         return trainer
+
+    def _remove_trainer(self, gone: TrainerProcess) -> None:
+        self.trainers.remove(gone)
+        for job in self._jobs:
+            job.homes = {node: home for node, home in job.homes.items() if home is not gone}
+            job.last_trainers = {node: last for node, last in job.last_trainers.items() if last is not gone}
 
 
 def _needs_home(pending: PendingRequest) -> bool:

@@ -1,6 +1,7 @@
 """The trainer pool: the process that manages a host's trainers, which train and evaluate the nodes' models.
 
 The pool imports torch and loads each dataset once, so it can fork a new trainer process almost instantly.
+When the pool loads another task, new forks replace the trainers, so that they share this task's data too.
 If a GPU is visible, the trainers are spawned instead, and load the data themselves.
 
 The pool queues the nodes' requests and passes each one to a trainer (``dispatch.py``). If a trainer dies, the
@@ -53,6 +54,7 @@ from decentral.launch.trainers.devices import find_devices
 from decentral.launch.trainers.dispatch import Dispatcher, PendingRequest, PoolJob, TrainerProcess
 from decentral.launch.trainers.fingerprint import compute_fingerprint
 from decentral.launch.trainers.local import load_learning, load_task
+from decentral.launch.trainers.sample_time import measure_sample_s
 from decentral.launch.trainers.server import Trainer
 from decentral.launch.trainers.slots import Slots
 from decentral.launch.trainers.step_settings import get_step_settings
@@ -264,6 +266,10 @@ class TrainerPool:
                     import_user_modules(command.modules)
                 case protocol.CountGpus():
                     reply = protocol.CountGpus(len(list_gpus()))
+                case protocol.TimeTraining():
+                    training = deserialize(command.training)
+                    sample_s = measure_sample_s(training, self._load_task(training))
+                    reply = protocol.Measured({"sample_s": sample_s})
                 case protocol.LoadData():
                     reply = self._load_data(command)
                 case protocol.ExportLearners(job):
@@ -286,7 +292,7 @@ class TrainerPool:
         Also set up the shared memory through which the nodes pass their models to the training processes.
         """
         training: TrainingSpec = deserialize(command.training, command.files)
-        job_devices = find_devices(training, load_task(training, self._tasks))
+        job_devices = find_devices(training, self._load_task(training))
         learning = load_learning(training, self._tasks, device=job_devices[0])
         host_fingerprint = compute_fingerprint(learning)
         slots_file = create_memory_file()
@@ -326,6 +332,15 @@ class TrainerPool:
             trainer.statistics,
             trainer.resumable,
         )
+
+    def _load_task(self, training: TrainingSpec) -> LoadedTask:
+        """Return the loaded task of a job. If the task is new, mark the forked trainers as outdated."""
+        is_new = training.task_key not in self._tasks
+        task = load_task(training, self._tasks)
+        if is_new and can_fork_torch():
+            for trainer in self._dispatcher.trainers:
+                trainer.is_outdated = trainer.device == "cpu"
+        return task
 
     def _export_learners(self, job: int) -> protocol.ExportedLearners:
         """Write a file that lets a job's nodes train in their own processes, without a separate trainer.
@@ -405,6 +420,8 @@ class TrainerPool:
         for pending in self._dispatcher.drop_requests(lambda pending: pending.job.error is not None):
             assert pending.job.error is not None
             pending.channel.send(pending.job.error)
+        for trainer in self._dispatcher.remove_outdated_trainers():
+            self._events.reap(trainer.child)
         for trainer in self._dispatcher.assign():
             batch = [pending.request for pending in trainer.work if isinstance(pending.request, Train)]
             trainer.child.channel.send(TrainBatch(batch) if len(batch) > 1 else trainer.work[0].request)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import re
 import signal
+import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from select import select
 from typing import Any
@@ -237,6 +239,60 @@ def test_parallel_jobs_match_jobs_run_alone(processes: ClusterExecutor, tmp_path
         alone = run(settings, tmp_path / f"alone-{number}").models
         found = [np.load(JobFolder(tmp_path / str(number)).model(node)) for node in range(settings.nodes)]
         assert np.stack(found).tobytes() == alone.tobytes()
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="with a visible GPU, trainers are not forked")
+@pytest.mark.parametrize("at_once", [False, True], ids=["one after another", "at once"])
+def test_a_host_loads_each_task_once(processes: ClusterExecutor, tmp_path: Path, at_once: bool) -> None:
+    logs = [tmp_path / "first.log", tmp_path / "second.log"]
+    tasks = [DIGITS | {"name": "tests.support.failing_tasks:LogsLoads", "log": str(log)} for log in logs]
+    display = SilentDisplay()
+    outcomes = []
+    with Interruption().installed() as interruption:
+        for number, task in enumerate(tasks):
+            job = Job(compose_job(arm(**SETTINGS | {"data": task}), 1), JobFolder(tmp_path / str(number)))
+            processes.start_job(job, display, interruption)
+            if not at_once:
+                outcomes.append(processes.wait_for_job(display, interruption)[1])
+        outcomes += [processes.wait_for_job(display, interruption)[1] for _ in tasks[len(outcomes) :]]
+    assert [outcome.state for outcome in outcomes] == ["done", "done"]
+    assert [log.read_text() for log in logs] == ["loaded\n"] * 2
+
+
+@pytest.mark.parametrize("task", ["digits", "tests.support.failing_tasks:Counting"])
+def test_a_new_task_in_the_middle_of_a_round_changes_no_result(
+    sockets: Path, tmp_path: Path, task: str
+) -> None:
+    """The new task replaces the trainers, unless they hold state that a learner cannot export."""
+    train = TORCH | {"momentum": 0.9, "together": 1}
+    spec = compose_job(arm(**SETTINGS | {"data": DIGITS | {"name": task}, "train": train}), 1)
+    other = compose_job(arm(), 1)
+
+    def train_nodes(channel, learning) -> None:
+        learners = [learning.learner(node) for node in range(3)]
+        rngs = [spec.world.seeds.rng("test", node) for node in range(3)]
+        for _ in range(3):
+            losses = [learner.train(1, rng) for learner, rng in zip(learners, rngs, strict=True)]
+            channel.send(TrainerReply((*losses, *(zlib.crc32(learner.x.tobytes()) for learner in learners))))
+            channel.receive()
+
+    results = []
+    with closing(TrainerPoolHandle([], preload_torch=True)) as pool:
+        for job in (1, 2):
+            (sockets / str(job)).mkdir()
+            address = pool_address(sockets / str(job))
+            learning, _ = pool.load(job, spec.world, serialize(spec.training), {})
+            learning.connection.job = job
+            learning.connection.address = address
+            pool.request(ServeJob(job, address, 2, tmp_path / "log", None))
+            nodes = fork(partial(train_nodes, learning=learning), FROM_TRAINER, FROM_TRAINER)
+            for step in range(3):
+                results.append(nodes.channel.receive().losses)
+                if (job, step) == (2, 1):
+                    pool.load(3, other.world, serialize(other.training), {})
+                nodes.channel.send(TrainerReply())
+            nodes.kill_and_wait()
+    assert results[:3] == results[3:]
 
 
 def test_an_error_of_the_users_model_names_node_and_line(processes: ClusterExecutor, tmp_path: Path) -> None:

@@ -103,6 +103,19 @@ class ReportsProcess(Quadratic):
 
 
 @dataclass(frozen=True, kw_only=True)
+class LogsLoads(Digits):
+    """A digits task that appends a line to the file ``log`` whenever another process than pytest loads it."""
+
+    log: str = ""
+
+    def load(self) -> Any:
+        if "pytest" not in sys.modules:
+            with open(self.log, "a", encoding="ascii") as file:
+                print("loaded", file=file)
+        return super().load()
+
+
+@dataclass(frozen=True, kw_only=True)
 class NeedsOneThread(Quadratic):
     """A task that imports torch late, and fails in a trainer pool where torch has several threads."""
 

@@ -197,3 +197,36 @@ def test_equal_evaluations_do_not_run_twice():
     pool = Pool(4)
     job = pool.add_job(4)
     assert [len(pool.evaluate(job, node, key)) for node, key in enumerate("aab")] == [1, 0, 1]
+
+
+def mark_outdated(pool):
+    for trainer in pool.trainers:
+        trainer.is_outdated = True
+    return list(pool.trainers)
+
+
+def test_outdated_trainers_finish_their_work_and_are_replaced():
+    pool = Pool(4)
+    first = pool.add_job(4)
+    busy = pool.train(first, range(2), steps=1)
+    outdated = mark_outdated(pool)
+    assert set(pool.dispatcher.remove_outdated_trainers()) == set(outdated) - set(busy)
+    pool.finish(busy)
+    assert pool.dispatcher.remove_outdated_trainers() == busy
+    assert len(pool.train(first, range(4), steps=1, done=1)) == len(pool.trainers) == 4
+    assert set(pool.trainers).isdisjoint(outdated)
+
+
+def test_an_outdated_trainer_serves_only_the_nodes_whose_state_it_holds():
+    pool = Pool(2)
+    first = pool.add_job(2, resumable=False)
+    pool.finish(pool.train(first, range(2)))
+    homes = mark_outdated(pool)
+    assert pool.dispatcher.remove_outdated_trainers() == []
+    others = pool.train(pool.add_job(2), range(2))
+    assert len(set(others) - set(homes)) == 2
+    pool.finish(others)
+    assert pool.train(first, range(2)) == homes
+    pool.finish(homes)
+    pool.dispatcher.remove_job(first)
+    assert pool.dispatcher.remove_outdated_trainers() == homes
