@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
+import socket
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from pydantic import ByteSize, TypeAdapter, ValidationError
@@ -14,8 +17,10 @@ from decentral.probe import usable_cores
 
 MEMORY_FORMAT = "a size of at least 100 MB with its unit, such as 64GB or 64GiB"
 _MIN_MEMORY_BYTES = 10**8
-_LOAD_SAMPLE_S = 0.05
+_LOAD_SAMPLE_S = 0.1
 _BUSY_PERCENT = 50
+_CPU_FOLDER = Path("/sys/devices/system/cpu")
+_SLOT_NAME = "\0decentral-limited-core-{}-{}"
 
 
 def parse_memory(text: str | None) -> int | None:
@@ -44,11 +49,60 @@ def limit_facts(facts: Mapping[str, Any], cores: int | None, memory_bytes: int |
 
 
 def confine_to_cores(count: int) -> None:
-    """Let this process and its future children use only ``count`` cores, preferably idle ones."""
+    """Let this process and its future children use only ``count`` cores, and reserve these cores.
+
+    Runs share a core only if too few cores are free. They then take the cores that the fewest runs share.
+    """
+    candidates = _rank_cores()
+    chosen: list[int] = []
+    slot = 0
+    while candidates and len(chosen) < count:
+        for core in candidates:
+            if len(chosen) < count and _reserve_slot(core, slot):
+                chosen.append(core)
+        candidates = [core for core in candidates if core not in chosen]
+        slot += 1
+    os.sched_setaffinity(0, chosen)
+
+
+def _rank_cores() -> list[int]:
+    """Return the usable cores, best first: idle ones, and one hyperthread of each physical core."""
     import psutil  # Imported late, because most agents never need it.
 
+    loads = psutil.cpu_percent(_LOAD_SAMPLE_S, percpu=True)
+    busy = {core for core, load in enumerate(loads) if load > _BUSY_PERCENT}
     cores = usable_cores()
-    random.SystemRandom().shuffle(cores)  # Runs that start together should not choose the same cores.
-    loads = dict(enumerate(psutil.cpu_percent(_LOAD_SAMPLE_S, percpu=True)))
-    cores.sort(key=lambda core: loads.get(core, 0.0) > _BUSY_PERCENT)
-    os.sched_setaffinity(0, cores[:count])
+    random.SystemRandom().shuffle(cores)  # Runs in different containers cannot see each other's reservations.
+    siblings = {core: _read_siblings(core) for core in {*cores, *busy}}
+
+    def count_competitors(core: int) -> int:
+        """Count the hyperthreads of the same physical core that are busy, or that runs take first."""
+        taken = busy | {other for other in cores if other < core}
+        return sum(siblings[other] == siblings[core] for other in taken)
+
+    return sorted(cores, key=lambda core: (core in busy, count_competitors(core)))
+
+
+def _read_siblings(core: int) -> str:
+    """Return a text that is equal for all hyperthreads of one physical core."""
+    try:
+        return (_CPU_FOLDER / f"cpu{core}/topology/thread_siblings_list").read_text(encoding="ascii")
+    except OSError:  # Some containers hide the topology.
+        return str(core)
+
+
+def _reserve_slot(core: int, slot: int) -> bool:
+    """Reserve a numbered slot of ``core``, and return False if another run holds this slot.
+
+    A slot is the name of an abstract Unix socket, which the runs of all users see. The kernel releases the
+    name when this process and its children have exited.
+    """
+    with socket.socket(socket.AF_UNIX) as reservation:
+        try:
+            reservation.bind(_SLOT_NAME.format(core, slot))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            return False
+        reservation.detach()
+    return True
