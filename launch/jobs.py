@@ -281,15 +281,18 @@ class JobScheduler:
             )
 
     def _update_manifest(self, *, force: bool = False) -> None:
-        """Write the outcomes of the ended jobs to the run's manifest.json.
+        """Write the outcomes of the ended jobs, and the notes about differing hosts, to manifest.json.
 
         Rewriting the file is slow if the run has many jobs. The outcomes are therefore written in batches:
         the call does nothing if the previous write was recent, unless ``force`` is set. Call this method
         after the hosts have received their next jobs, so that the hosts do not wait for the write.
         """
-        if not self._unwritten or (not force and time.monotonic() < self._next_write_s):
+        notes = self._display.host_differences
+        if not (self._unwritten or notes) or (not force and time.monotonic() < self._next_write_s):
             return
         start_s = time.process_time()
+        self._manifest.record_notes(notes)
+        notes.clear()
         code_digests: dict[frozenset[str], str] = {}
         for job, outcome, wall_s in self._unwritten:
             stalls = self._display.jobs[job.arm.name, job.seed].past_stalls

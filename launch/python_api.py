@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any
 from decentral.breakpoints import find_breakpoint, skip_breakpoints
 from decentral.errors import ConfigError, DecentralError, format_problem, format_ranges
 from decentral.installed import RUNS
-from decentral.launch.cli.options import DEFAULT_EXPERIMENT, ExecutorName
+from decentral.launch.cli.options import DEFAULT_EXPERIMENT, ExecutorName, list_resume_options
 from decentral.notes import Note
 from decentral.results.notebook import Results
+from decentral.shell import format_command
 from decentral.toml_text import format_entries, format_toml
 
 if TYPE_CHECKING:
@@ -183,6 +184,9 @@ def run(
             cores=cores,
             memory=memory,
             reuse=reuse,
+            resume_options=list_resume_options(
+                {"hosts": hosts, "cores": cores, "memory": memory, "no_report": not report, "track": track}
+            ),
             overrides=(
                 *(word for override in overrides for word in ("--set", override)),
                 *(word for name in arms or () for word in ("--arm", name)),
@@ -200,13 +204,19 @@ def run(
     except DecentralError as error:
         folder = error.run_folder
         if folder is not None:
-            error.add_note(f"decentral.read({str(folder)!r}) returns the results so far")
-            error.add_note(f"decentral resume {folder} continues the run from a terminal")
+            _add_next_steps(error, folder, options.resume_options)
         raise error.with_traceback(None) from None  # the message is complete; a traceback would only distract
     finally:
         scope.close()
         if folder is not None:
             clear_launcher(RunFolder(folder))
+
+
+def _add_next_steps(error: DecentralError, folder: Path, resume_options: Sequence[str]) -> None:
+    """Add notes to ``error`` that say how to read and how to resume the unfinished run in ``folder``."""
+    command = format_command(["decentral", "resume", str(folder), *resume_options])
+    error.add_note(f"decentral.read({str(folder)!r}) returns the results so far")
+    error.add_note(f"{command} continues the run from a terminal")
 
 
 def _forget_task_inspections() -> None:

@@ -81,6 +81,8 @@ class RunOptions:
         current_code: whether a resumed run uses the user's current code instead of its own copy. None uses
             the current code only after a crash.
         code: the code that this run takes over from its tuning, or from the run that it continues.
+        resume_options: the command-line words that a resume needs again, such as ``--cores`` and its value.
+            They are only recorded, so that ``decentral status`` can print them.
     """
 
     out: Path
@@ -103,6 +105,7 @@ class RunOptions:
     memory: str | None = None
     current_code: bool | None = None
     code: RunCode | None = None
+    resume_options: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         if self.cores is not None and (type(self.cores) is not int or self.cores < 1):

@@ -121,9 +121,11 @@ def _show_status(run_status: RunStatus, *, err: bool = False) -> None:
 
     for line in status_lines(run_status):
         typer.echo(line, err=err)
-    options = [] if run_status.detached is None else ["--detach"]
+    options = run_status.manifest.get("resume_options", [] if run_status.detached is None else ["--detach"])
     if run_status.life == "ended" and (command := format_resume_command(run_status.run, options)) is not None:
         typer.echo(f"  next     {describe_resume_point(run_status.run)}", err=err)
-        if any(host.get("remote") for host in run_status.hosts):
-            typer.echo("  note     add the same --hosts as before to the following command", err=err)
+        if "resume_options" not in run_status.manifest:  # Earlier releases did not record them.
+            is_remote = any(host.get("remote") for host in run_status.hosts)
+            missing = "--hosts, --spread, --cores and --memory" if is_remote else "--cores and --memory"
+            typer.echo(f"  note     if the run had {missing}, add them to the following command", err=err)
         typer.echo(f"  resume   {command}", err=err)

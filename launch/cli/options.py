@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -51,8 +52,8 @@ class OptionRule:
     Attributes:
         needs: the option is allowed only together with at least one of these options.
         excludes: the option is not allowed together with any of these options, other than itself.
-        repeat_on_resume: the run folder does not store the option, so the user must give it again to resume
-            the run.
+        repeat_on_resume: a resume does not take the option from the run folder, so the user must give it
+            again.
     """
 
     needs: Sequence[str] = ()
@@ -117,8 +118,8 @@ def _declare_run_options(
     spread: Annotated[Spread, OptionRule(needs=HOST_OPTIONS, repeat_on_resume=True)] = typer.Option(
         "auto",
         help="How to use several hosts. 'runs' places each job (one arm with one seed) on a single host. "
-        "'nodes' splits the nodes of every job across the hosts. 'auto' chooses the one that is "
-        "expected to be faster.",
+        "'nodes' splits the nodes of every job across the hosts. 'auto' splits jobs only if that "
+        "promises a clear gain.",
     ),
     cores: Annotated[int | None, OptionRule(repeat_on_resume=True)] = typer.Option(
         None, metavar="N", min=1, help="Use at most this many cores on each host. Default: all."
@@ -238,6 +239,18 @@ def check_options(context: typer.Context) -> None:
         else:
             continue
         raise typer.BadParameter(message, param_hint=flags[name])
+
+
+def list_resume_options(params: Mapping[str, Any]) -> list[str]:
+    """Return the command-line words for those ``params`` that a resume needs again, such as ``--hosts``."""
+    arguments = []
+    for name in REPEATED_ON_RESUME:
+        value = params.get(name)
+        if name == "hosts" and value:
+            value = os.path.abspath(value)
+        if value and value != RUN_OPTIONS[name].default.default:
+            arguments += [f"--{name.replace('_', '-')}", *([] if isinstance(value, bool) else [str(value)])]
+    return arguments
 
 
 def load_study(params: Mapping[str, Any]) -> Study:

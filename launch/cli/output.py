@@ -145,9 +145,11 @@ def program_command() -> list[str]:
 
 def format_resume_command(run: Path, options: Sequence[str]) -> str | None:
     """Return a shell command that resumes ``run``, or None if no job is left to resume."""
+    from decentral.launch.run_folder.launcher_files import top_level_folder
+
     if not _list_unfinished_jobs(run):
         return None
-    return format_command([*program_command(), "resume", str(run), *options])
+    return format_command([*program_command(), "resume", str(top_level_folder(run).resolve()), *options])
 
 
 def describe_resume_point(run: Path) -> str:

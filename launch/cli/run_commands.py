@@ -20,6 +20,7 @@ from decentral.launch.cli.options import (
     RUN_OPTIONS,
     OutOption,
     RequiredRunArgument,
+    list_resume_options,
     load_chosen_hosts,
     load_study,
     with_run_options,
@@ -148,16 +149,17 @@ def launch(
     unchanged = {field.name: params[field.name] for field in fields(RunOptions) if field.name in params}
     converted = {"out": Path(params["out"]), "hosts": hosts, "report": not params["no_report"]}
     arguments: dict[str, Any] = {**unchanged, **converted, "overrides": _list_overrides(params)}
+    resume_options = list_resume_options(params)
     resume_file = None
     if path := os.environ.pop(RESUME_FILE_VARIABLE, None):
         from decentral.launch.cli.requeue import ResumeFile
 
         if os.path.exists(path):  # Slurm has requeued the script, so an edit is not meant as a fix.
             arguments["current_code"] = False
-        repeated = ["--out", os.path.abspath(params["out"]), *_arguments_to_repeat(params)]
+        repeated = ["--out", os.path.abspath(params["out"]), *resume_options]
         resume_file = ResumeFile(Path(path), repeated, run)
         arguments.setdefault("on_start", resume_file.record_start)
-    options = RunOptions(command=("decentral", *sys.argv[1:]), **arguments)
+    options = RunOptions(command=("decentral", *sys.argv[1:]), resume_options=resume_options, **arguments)
     display = make_display(sys.stderr)
 
     def show(run: Path) -> None:
@@ -178,7 +180,7 @@ def launch(
         if run is not None and resume_file is not None and isinstance(error, Interrupted):
             resume_file.record_stop(top_level_folder(run))
         if run is not None and not isinstance(error, ConfigError):
-            command = format_resume_command(run, _arguments_to_repeat(params))
+            command = format_resume_command(run, resume_options)
             if command is not None:
                 error.add_note(f"To resume the run, use this command ({describe_resume_point(run)}):")
                 error.add_note(command)
@@ -195,16 +197,3 @@ def _list_overrides(params: Mapping[str, Any]) -> tuple[str, ...]:
     arguments += [word for name in params.get("arms") or () for word in ("--arm", name)]
     arguments += ["--seeds", params["seeds"]] if params.get("seeds") else []
     return (*arguments, *(["--scale", "small"] if params.get("scale") == "small" else []))
-
-
-def _arguments_to_repeat(params: Mapping[str, Any]) -> list[str]:
-    """Return the command-line arguments in ``params`` that the user must give again to resume the run.
-
-    These are options, such as ``--hosts``, that the run folder does not store.
-    """
-    arguments = []
-    for name in REPEATED_ON_RESUME:
-        value = os.path.abspath(params[name]) if name == "hosts" and params[name] else params[name]
-        if value and value != RUN_OPTIONS[name].default.default:
-            arguments += [f"--{name.replace('_', '-')}", *([] if isinstance(value, bool) else [str(value)])]
-    return arguments

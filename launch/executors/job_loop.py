@@ -290,6 +290,7 @@ class JobLoop:
             )
             for note in self._consistency.check(repr(trial), fingerprints, notes):
                 self._display.note(note)
+                self._display.host_differences.append(note)
         except PreflightError as error:
             return self._supervisor.refused(str(error), error.exit_code)
         self._forked = True

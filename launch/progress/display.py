@@ -300,6 +300,8 @@ class Progress:
         """The hosts that have missed several heartbeats, and that the launcher is still waiting for."""
         self.refused_logins: Mapping[str, str] = {}
         """The reason that ssh gives for each lost host that refuses a new login."""
+        self.host_differences: list[str] = []
+        """The notes about hosts that compute different results, until the manifest has stored them."""
         self.jobs_may_stop = False
         """Whether jobs can stop at the target, before their last round."""
         self.lengths: Mapping[str, JobLength] = {}

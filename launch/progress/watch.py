@@ -314,6 +314,11 @@ def status_lines(status: RunStatus, now_s: float | None = None) -> Iterator[str]
             yield f"  stalled  {job}: {stall['name']} {stall['what']} (for {stall['for_s']} s)"
 
 
+def _format_resume(status: RunStatus) -> str:
+    """Return the command that resumes the run with the same hosts and limits, as far as they are recorded."""
+    return format_command(["decentral", "resume", status.name, *status.manifest.get("resume_options", ())])
+
+
 def _describe_end(status: RunStatus) -> str:
     """Describe a run whose manifest records how its jobs have ended."""
     manifest = status.manifest
@@ -322,7 +327,7 @@ def _describe_end(status: RunStatus) -> str:
     if status.detached is not None and status.has_unrecorded_failure:
         code, is_tuning = status.detached.exit_code, status.folder.name == TUNING
         how = "ended unexpectedly" if code is None else f"exited with code {code}"
-        advice = f"; continue the run with decentral resume {status.name}" * (is_tuning or code is None)
+        advice = f"; continue the run with {_format_resume(status)}" * (is_tuning or code is None)
         return f"the launcher {how} after the {'tuning' if is_tuning else 'jobs'} ({state}{reason}){advice}"
     if status.is_finishing:
         return f"{state}; the report is being written"
@@ -347,10 +352,8 @@ def _describe_state(status: RunStatus) -> str:
                 if status.detached.exit_code is None
                 else f" with exit code {status.detached.exit_code}"
             )
-        return (
-            f"the launcher (pid {pid}) ended unexpectedly{how}; continue the run with decentral resume "
-            f"{status.name}"
-        )
+        command = _format_resume(status)
+        return f"the launcher (pid {pid}) ended unexpectedly{how}; continue the run with {command}"
     if status.life == "elsewhere":
         if status.is_alive:
             return f"running on host {launcher.host}"
@@ -361,10 +364,11 @@ def _describe_state(status: RunStatus) -> str:
     advice = f"continue it with kill -CONT {launcher.pid}"
     if any(host.get("remote") for host in status.hosts) and not _restarts_all_jobs(status):
         # Remote hosts get no heartbeat from a paused launcher, so they assume that it has died.
+        same_hosts = "" if "resume_options" in manifest else " and the same --hosts"
         advice = (
             f"the other hosts abandon the run after {HEARTBEAT_TIMEOUT_S:g} s without contact; in that case, "
-            f"let the launcher exit with kill -CONT {launcher.pid}, then continue with decentral run "
-            f"--resume {status.name} and the same --hosts"
+            f"let the launcher exit with kill -CONT {launcher.pid}, then continue with "
+            f"{_format_resume(status)}{same_hosts}"
         )
     return f"the launcher is paused (SIGSTOP or Ctrl-Z); {advice}"
 

@@ -43,7 +43,10 @@ class SplitJob:
             self.agents[name].name = name
         placement = Placement(3, HOST_OF, {"a": 2, "b": None})
         job = Job(compose_spec(), JobFolder(folder))
-        self.loop = JobLoop(1, job, self.agents, placement, display=Mock(), consistency=HostConsistency())
+        self.display = Mock(host_differences=[])
+        self.loop = JobLoop(
+            1, job, self.agents, placement, display=self.display, consistency=HostConsistency()
+        )
 
     def receive(self, host, message):
         self.loop.handle_message(self.agents[host], message)
@@ -191,6 +194,14 @@ def test_absence_of_the_launcher_stops_the_local_workers_and_loses_no_node(job):
     assert job.loop.is_over
     outcome = job.loop.finish()
     assert (outcome.state, outcome.cause, outcome.lost) == ("interrupted", "the launcher slept", ())
+
+
+def test_a_note_about_rounding_is_shown_and_kept_for_the_manifest(job):
+    job.receive("a", protocol.JobLoaded(1, FINGERPRINT, ["cpu"]))
+    job.receive("b", protocol.JobLoaded(1, FINGERPRINT._replace(digest="other"), ["cpu"]))
+    (note,) = job.display.host_differences
+    assert note.startswith("hosts a and b round differently")
+    job.display.note.assert_called_once_with(note)
 
 
 def test_hosts_of_different_jobs_are_compared_by_task_but_not_by_partition():

@@ -162,7 +162,7 @@ class TestStatus:
             assert f"continue it with kill -CONT {launcher.pid}" in text
         else:
             assert "the other hosts abandon the run after 6 s" in text
-            assert f"kill -CONT {launcher.pid}, then continue with decentral run --resume run and" in text
+            assert f"kill -CONT {launcher.pid}, then continue with decentral resume run and" in text
 
     @pytest.mark.slow
     @pytest.mark.linux
