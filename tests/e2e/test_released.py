@@ -54,18 +54,25 @@ RELEASES = {
     "4cd385f7": ("all", "own", "features"),
     "a525c882": ("all", "own", "features"),
     "b7fd7f77": ("all", "own", "features", "automatic"),
+    "a36ba498": ("all", "own", "features", "automatic", "functions"),
 }
 """The runs in the archive of each release."""
 RUNS = [(release, name) for release, names in RELEASES.items() for name in names]
 RESUMED_IN_CI = {("a525c882", "all")}
 if not os.environ.get("DECENTRAL_RELEASED"):  # The runs in that folder cover nearly the same features.
-    RESUMED_IN_CI |= {("4ed473b", "own"), ("4cd385f7", "features"), ("b7fd7f77", "automatic")}
+    RESUMED_IN_CI |= {
+        ("4ed473b", "own"),
+        ("4cd385f7", "features"),
+        ("b7fd7f77", "automatic"),
+        ("a36ba498", "functions"),
+    }
 REPEATED_EXPERIMENTS = {
     ("4cd385f7", "own"),
     ("a525c882", "own"),
     ("b7fd7f77", "all"),
     ("b7fd7f77", "own"),
     ("b7fd7f77", "features"),
+    *(("a36ba498", name) for name in RELEASES["b7fd7f77"]),
 }
 """The runs whose experiment file is also in an earlier archive."""
 ROUNDING_NOISE = {"Pairs": [*range(6), *range(60, 66)]}
@@ -86,12 +93,17 @@ def read_manifest(run: Path) -> dict[str, Any]:
 
 
 def has_same_kernels(manifest: Mapping[str, Any]) -> bool:
-    """Return whether torch and numpy have the versions and the default kernels of a run on AMD EPYC.
+    """Return whether torch and numpy have the versions and the default kernels of a run with AVX-512.
 
-    MKL also chooses kernels by vendor. On an Intel Xeon (Skylake), that changes the run ``own`` of the first
-    release, but neither its run ``all`` nor its checksums in DECENTRAL_RELEASED.
+    MKL also chooses kernels by vendor. The first release ran on AMD EPYC. An Intel Xeon (Skylake) changes its
+    run ``own``, but neither its run ``all`` nor its checksums in DECENTRAL_RELEASED.
     """
     return has_avx512() and all(manifest["versions"][name] == version(name) for name in ("torch", "numpy"))
+
+
+def has_same_cpu(manifest: Mapping[str, Any]) -> bool:
+    """Return whether this machine has the CPU model that made a run."""
+    return f"model name {manifest['hosts'][0]['cpu']}," in describe_platform()["cpu"]
 
 
 # The interface
@@ -184,8 +196,7 @@ def find_exact_arms(folder: Path, manifest: Mapping[str, Any]) -> tuple[set[str]
     """Return the arms that must resume bit-identically here, and the environment that they need for it."""
     arms = {job["arm"] for job in manifest["jobs"]}
     if not (folder / "platform.json").exists():  # The first release was stored with the default kernels.
-        same_cpu = f"model name {manifest['hosts'][0]['cpu']}," in describe_platform()["cpu"]
-        exact = has_same_kernels(manifest) and (same_cpu or manifest["name"] == "all")
+        exact = has_same_kernels(manifest) and (has_same_cpu(manifest) or manifest["name"] == "all")
         return (arms if exact else set()), {}
     match = match_platform(json.loads((folder / "platform.json").read_text()), describe_platform())
     compiled = {job["arm"] for job in manifest["jobs"] if job["compiled"]}
@@ -313,11 +324,20 @@ def test_a_shared_run_resumes_to_its_checksums(
         with redirect_stdout(io.StringIO()) as output:
             runpy.run_path(str(folder / "sums.py"), run_name="__main__")
         assert dict(map(str.split, output.getvalue().splitlines())) == found
-    # Compiled training from a checkpoint is bit-identical on every CPU.
-    if all(job.get("compiled") for job in manifest["jobs"]) or has_same_kernels(manifest):
+    if release == "4ed473b":
+        if not has_same_kernels(manifest):
+            pytest.skip("the run resumed, but its checksums need AVX-512 and the released torch and numpy")
         assert found == expected
-    else:
-        pytest.skip("the run resumed, but its checksums need AVX-512 and the released torch and numpy")
+        return
+    for job in manifest["jobs"]:
+        arm = job["arm"]
+        # Compiled training is bit-identical on every CPU, but eager PyTorch may round differently.
+        if job["compiled"] or (has_same_kernels(manifest) and has_same_cpu(manifest)):
+            assert found[arm] == expected[arm], arm
+        if not job["compiled"]:
+            released = decentral.read(*folder.glob("done/*")).models(arm, 1)
+            for node, model in result.models(arm, 1).items():
+                assert np.allclose(model, released[node], rtol=1e-3, atol=1e-5), (arm, node)
 
 
 @pytest.mark.exhaustive_repeats

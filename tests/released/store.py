@@ -3,7 +3,7 @@
     python -m tests.released.store VERSION.tar.xz [PROGRAM ...]
 
 PROGRAM is the command that starts the released version; the default is ``decentral``. The archive holds the
-documented interface, the platform, and four runs with checkpoints, logs and models:
+documented interface, the platform, and five runs with checkpoints, logs and models:
 
 * ``all``: every algorithm on the quadratic task.
 * ``own``: a custom task and a custom algorithm.
@@ -11,6 +11,8 @@ documented interface, the platform, and four runs with checkpoints, logs and mod
   chained schedules, a learning rate per node and approximate bandwidth sharing.
 * ``automatic``: automatic checkpoints, from which a job can train for longer. Its arms cover mixing matrices,
   client sampling, an asynchronous server, ``node.tensors``, ``time_per_step`` and an arm's own grid.
+* ``functions``: ``node.compute``, a custom loss, public samples, a subclass of FedAvg, custom poisoning and a
+  schedule in rounds.
 """
 
 from __future__ import annotations
@@ -222,6 +224,78 @@ algorithm = "powergossip:PowerGossip"
 topology = "ring"
 sweep = { "train.lr" = [0.01, 0.02] }
 """
+FUNCTIONS_EXPERIMENT = """
+name = "functions"
+nodes = 4
+seeds = [1]
+target = 0.8
+[data]
+name = "regression_tasks:MLP"
+public_samples = 16
+[train]
+lr = 0.02
+batch = 8
+local_steps = 2
+schedule = { name = "ExponentialLR", gamma = 0.95, every_rounds = 2 }
+[compute]
+time_per_step = 0.005
+[run]
+max_rounds = 16
+test_after = 8
+[checkpoint]
+every = 8
+[[arm]]
+name = "CMFD"
+algorithm = "cmfd:Cmfd"
+topology = "ring"
+[[arm]]
+name = "Proximal"
+algorithm = { name = "my_functions:Proximal", clients = 3 }
+[[arm]]
+name = "Poisoned"
+algorithm = "dpsgd"
+topology = "ring"
+adversaries = { count = 1, attack = { name = "poison", function = "my_functions:mark", share = 0.3 } }
+"""
+FUNCTIONS_MODULE = '''"""A subclass of FedAvg with a custom loss, and a function that poisons samples."""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from decentral.nodes.fedavg import FedAvg
+
+
+def proximal_loss(model, inputs, targets, task_loss, start):
+    drift = sum((p - q).square().sum() for p, q in zip(model.parameters(), start.parameters()))
+    return task_loss(model(inputs), targets) + 0.05 * drift
+
+
+@dataclass(frozen=True, kw_only=True)
+class Proximal(FedAvg):
+    """FedProx with momentum on the server."""
+
+    uses_torch = True
+    overshoots = True
+
+    def init_server(self, server):
+        return {"velocity": np.zeros(server.d, np.float32)}
+
+    def update_server(self, server, received, kept):
+        before = server.x.copy()
+        super().update_server(server, received, kept)
+        server.apply(0.3 * kept.velocity)
+        kept.velocity = server.x - before
+
+    def train_client(self, node, kept):
+        node.train(steps=self.local_steps, loss=proximal_loss, task_loss=node.task_loss, start=node.frozen())
+
+
+def mark(inputs, labels):
+    inputs[:, 0] = 3
+    labels[:] = 0
+    return inputs, labels
+'''
 MIXING_MATRIX = """\
 0.6 0.3 0.0 0.1
 0.1 0.6 0.3 0.0
@@ -364,13 +438,15 @@ def main() -> None:
         "own": CUSTOM_EXPERIMENT,
         "features": FEATURES_EXPERIMENT,
         "automatic": AUTOMATIC_EXPERIMENT,
+        "functions": FUNCTIONS_EXPERIMENT,
     }
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         (folder / "my_file.py").write_text(CUSTOM_MODULE, encoding="utf-8")
+        (folder / "my_functions.py").write_text(FUNCTIONS_MODULE, encoding="utf-8")
         shutil.copy(ROOT / "tests" / "regression" / "tasks.py", folder / "regression_tasks.py")
         (folder / "weights.txt").write_text(MIXING_MATRIX, encoding="utf-8")
-        for example in ("fedbuff", "fedprox", "powergossip"):
+        for example in ("cmfd", "fedbuff", "fedprox", "powergossip"):
             shutil.copy(ROOT / "examples" / example / f"{example}.py", folder)
         for name, experiment in experiments.items():
             store_run(folder, name, experiment, program)

@@ -194,10 +194,12 @@ def test_a_sweep_needs_the_same_seeds_in_all_arms(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("release", ["4ed473b", "4cd385f7", "a525c882", "b7fd7f77"])
+@pytest.mark.parametrize("release", ["4ed473b", "4cd385f7", "a525c882", "b7fd7f77", "a36ba498"])
 def test_keys_that_a_release_lacks_are_no_difference(tmp_path, release):
     old = unpack(release, tmp_path) / "all"
-    old_defaults = [] if release == "b7fd7f77" else ["network.sd_mbps=0.5", "network.min_mbps=0.1"]
+    old_defaults = (
+        [] if release in ("b7fd7f77", "a36ba498") else ["network.sd_mbps=0.5", "network.min_mbps=0.1"]
+    )
     resolved = load_study_file(tmp_path / "all.toml", old_defaults, [2]).experiment.resolved()
     new = write(tmp_path / "new", seeds=(2,), resolved=resolved)
     jobs = [{"arm": arm["name"], "seed": 2, "folder": "none", "state": "waiting"} for arm in resolved["arms"]]
