@@ -90,6 +90,7 @@ def _clean_environment() -> None:
     for name in [*filter(IGNORED_VARIABLES.fullmatch, os.environ)]:
         del os.environ[name]
     os.environ.update(LANG="C.UTF-8", TERM="xterm")
+    os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # Otherwise, huggingface_hub contacts the Hub even offline.
 
 
 def _choose_temporary_root() -> str:

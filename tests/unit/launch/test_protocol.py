@@ -124,6 +124,8 @@ def test_closed_connection_does_not_write_to_a_reused_descriptor(pipe: Pipe) -> 
 def test_silence_is_detected_with_high_descriptor_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
     """A launcher with hundreds of hosts has file descriptors above 1023, the limit of ``select``."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 < limits[1] <= 1024:
+        pytest.skip("the hard limit on open files allows no descriptor above 1023")
     resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
     low_read_fd, write_fd = os.pipe()
     high_read_fd = fcntl.fcntl(low_read_fd, fcntl.F_DUPFD_CLOEXEC, 1024)

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from decentral.launch.cli.output import describe_resume_point, format_resume_command
+from decentral.shell import format_command
 
 
 def make_run_folder(folder: Path, **states: str) -> Path:
@@ -48,7 +49,7 @@ def test_hint_invokes_the_same_program(tmp_path: Path, monkeypatch: pytest.Monke
         (str(program), str(program.parent), "decentral"),
         (str(program), "/usr/bin", str(program)),
         ("bin/decentral", "/usr/bin", str(program)),
-        ("/src/decentral/__main__.py", "/usr/bin", f"{sys.executable} -m decentral"),
+        ("/src/decentral/__main__.py", "/usr/bin", format_command([sys.executable, "-m", "decentral"])),
     ):
         monkeypatch.setattr(sys, "argv", [called])
         monkeypatch.setenv("PATH", path)
