@@ -7,6 +7,7 @@ named ``login``, the shell sources that file first.
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 import venv
 from collections.abc import Sequence
@@ -77,7 +78,7 @@ class Lab:
         self.bare_python = create_bare_python(path / "bare-python")
         program = path / "ssh.py"
         program.write_text(SSH)
-        monkeypatch.setenv("DECENTRAL_SSH", f"{sys.executable} -I -S '{program}' '{path}'")
+        monkeypatch.setenv("DECENTRAL_SSH", shlex.join([sys.executable, "-I", "-S", str(program), str(path)]))
         monkeypatch.delenv("DECENTRAL_DATA", raising=False)
         monkeypatch.setattr("decentral.launch.hosts.deploy.CHECK", "import msgpack, decentral")
         # Shorten the requirements, so that hosts need only one package.

@@ -243,7 +243,8 @@ def fake_checkout(tmp_path: Path, body: str) -> Path:
 def test_agent_starts_and_stops_through_a_fake_srun(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The child has clean streams and a minimal environment, and is killed if it ignores SIGTERM."""
     srun = tmp_path / "srun"
-    srun.write_text(f"#!{sys.executable} -IS\n{FAKE_SRUN}")
+    command = shlex.join([sys.executable, "-I", "-S", "-c", FAKE_SRUN])
+    srun.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
     srun.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("SLURM_JOB_ID", "7")
