@@ -80,7 +80,7 @@ def test_detached_run_outlives_its_terminal_and_is_stopped_and_resumed(
         patch.setattr(platform, "node", lambda: "another-login-node")
         stopped = call("stop", run)
     assert "with exit code 5: interrupted by the user" in stopped
-    assert f"resume '{run}' --detach\n" in stopped
+    assert f"resume '{run}' --no-report --detach\n" in stopped
     assert "D-PSGD seed 1 resumes from its checkpoint" in stopped
     assert json.loads((run / "detached.json").read_text())["exit_code"] == 5
     wait_for("the launcher's exit", lambda: launcher.process() is None, TIMEOUT_S)
