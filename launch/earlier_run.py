@@ -16,6 +16,7 @@ from decentral.errors import (
     ConfigError,
 )
 from decentral.files.event_log import read_json
+from decentral.files.old_settings import mark_legacy_sending
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.watch import RunStatus, read_status
@@ -64,6 +65,7 @@ def load_experiment(folder: RunFolder, name: str = "resolved.json") -> Experimen
         for arm in content["arms"]:
             # Older runs (commit 4ed473b) lack this key and never compiled.
             arm["train"].setdefault("compile", False)
+            mark_legacy_sending(arm)
             data = arm["data"]
             if data:  # Up to commit b7fd7f77, some names in files and tasks had another meaning.
                 data.setdefault("legacy_inputs", True)

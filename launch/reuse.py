@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage, lacks_models, sync_job
+from decentral.files.old_settings import depends_on_sending_rule
 from decentral.installed import LACKS_LINKS, PACKAGE, recorded_files
 from decentral.launch.content_digest import UnreadableError, content_digest
 from decentral.launch.experiment import registry
@@ -160,6 +161,8 @@ def _hash_settings(job: Job, digests: dict[object, str]) -> str:
         del table["train"]["threads"]
     if not arm.data.legacy_inputs:
         del table["data"]["legacy_inputs"]
+    if arm.run.legacy_sending == depends_on_sending_rule(table["network"]):  # as in an earlier release
+        del table["run"]["legacy_sending"]
     training = job.spec.training
     task = arm.data.name, repr(training.task)  # tasks of two modules can have the same repr
     if task not in digests:

@@ -46,7 +46,7 @@ class EpidemicTimeout:
         for k in node.rounds():
             node.train(steps=self.local_steps)
             outgoing = [(j, node.message(k, 0, full_model)) for j in self.topology.targets(node.id, k, 0)]
-            node.outqueue.put(outgoing, queue=self.queue)
+            node.outqueue.put(node.outqueue.stagger(outgoing), queue=self.queue)
             node.wait(self.timeout_s, past_limit=True)
             node.update(self.mix, node.inqueue.take_latest(), full_model)
 

@@ -21,7 +21,7 @@ _TOLERANCE = 0.01
 """The relative difference up to which speeds and amounts of training count as equal."""
 _KEYS = {
     "processors": ("compute.slow_", "compute.jitter", "run.clock"),
-    "links": ("network.", "mobility.", *SERVER_LINK_KEYS),
+    "links": ("network.", "mobility.", "run.legacy_sending", *SERVER_LINK_KEYS),
     "data": ("nodes", "data.", "evaluate.split", "evaluate.scope", "evaluate.samples"),
 }
 """The prefixes of the settings that are compared directly, by what they describe."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from decentral.errors import join_with_and
 from decentral.results.arm_conditions import Conditions, Difference, find_differences
 from decentral.results.code_versions import describe_code_edits
 from decentral.results.run_data import Run
@@ -18,6 +19,7 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
     """
     sweep_run = find_tuning_run(run) or find_sweep_run(run)
     warnings = [*run.warnings, *describe_code_edits(run.manifest), *describe_unequal_conditions(run)]
+    warnings += _describe_legacy_sending(run, for_paper=for_paper)
     if sweep_run is None:
         return warnings
     if sweep_run is not run:
@@ -27,6 +29,25 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
         edges = ["Some of the best hyperparameters are at the edge of their grid"]
     grids = [f"{line}." for line in (*describe_unequal_grids(sweep_run.resolved), *edges)]
     return warnings + grids
+
+
+def _describe_legacy_sending(run: Run, *, for_paper: bool) -> list[str]:
+    """Return a sentence if senders have waited for a receipt after every message, as up to version 0.3.0."""
+    arms = {
+        arm
+        for (arm, _), header in run.network.headers.items()
+        if header.get("tcp") or header.get("contention") == "real"
+        if run.settings.get(arm, {}).get("run", {}).get("legacy_sending")
+    }
+    if not arms:
+        return []
+    names = join_with_and([f'"{arm}"' for arm in run.settings if arm in arms])
+    where = "this run" if len(arms) == len(run.settings) else names
+    sentence = (
+        f"In {where}, a sender waited for a receipt after every message, as in decentral 0.3.0. TCP does not "
+        "do that, so the results overstate the cost of fragments."
+    )
+    return [sentence if for_paper else f"{sentence} Start a new run to correct them."]
 
 
 def describe_unequal_conditions(run: Run) -> list[str]:

@@ -25,6 +25,7 @@ import pandas as pd
 from decentral.errors import ConfigError
 from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage
+from decentral.files.old_settings import mark_legacy_sending
 from decentral.results.evaluations import hide_diverged, mark_undefined
 from decentral.results.event_table import RECORDED_COLUMN, collect_recorded_fields
 from decentral.results.job_reader import JobReader
@@ -73,6 +74,8 @@ def open_run(folder: Path, only: tuple[str, int] | None = None) -> StoredRun:
             "list your runs with decentral runs, and add --out DIR if they are in another folder"
         )
     settings = {arm["name"]: arm for arm in resolved.get("arms", [])}
+    for arm in settings.values():
+        mark_legacy_sending(arm)
     entries = {(entry["arm"], entry["seed"]): entry for entry in manifest.get("jobs", [])}
     checked = (
         _check_files(job, folder, entries.get((job.arm, job.seed), {}), settings.get(job.arm, {}))

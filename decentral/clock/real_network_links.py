@@ -1,8 +1,8 @@
 """Send queues and timekeeping for jobs that use the real network between hosts instead of an emulated one.
 
 Each node manages its own send queue, with the same rules as the emulated network (``Links``). There are two
-differences. A message arrives when its bytes have really been received, and a transfer ends only when the
-receiver acknowledges it. ``decentral.transport.real_network`` sends and receives the bytes.
+differences. A message arrives when its bytes have really been received, and a transfer ends when its last
+byte has really left the socket. ``decentral.transport.real_network`` sends and receives the bytes.
 """
 
 from __future__ import annotations
@@ -11,12 +11,14 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any, ClassVar, Protocol, TypeVar
 
 from decentral import INFINITE_NS
 from decentral.clock.wall_clock import RealTimeCommunicator, RealTimekeeper, WallClock
 from decentral.files.event_log import Value
 from decentral.messages import Fate, Message, MessageInfo, QueueRule
+from decentral.network.accounting import Ledger
 from decentral.network.bandwidth_sharing import Flow, Flows
 from decentral.network.links import MAX_RECORDED_TRANSFERS, Arrival, Links, Transfer
 from decentral.network.model import NetworkModel
@@ -79,7 +81,7 @@ class RealNetworkCommunicator(RealTimeCommunicator):
 
 
 class _SocketFlows(Flows):
-    """Starts transfers on real sockets instead of emulating them. A transfer ends when it is acknowledged."""
+    """Starts transfers on real sockets instead of emulating them."""
 
     def __init__(self, start: Callable[[Flow], None]) -> None:
         self._start = start
@@ -111,10 +113,20 @@ class LocalLinks(Links):
         node: The ID of the node.
         send: Starts the real transfer of a message.
         traced_ns: The time up to which transfers are recorded for the timeline figure.
+        weigh: Returns the size in bytes with which a message is counted.
     """
 
-    def __init__(self, model: NetworkModel, node: int, send: Send, traced_ns: int = 0) -> None:
+    def __init__(
+        self,
+        model: NetworkModel,
+        node: int,
+        send: Send,
+        traced_ns: int = 0,
+        weigh: Callable[[Message], int] = attrgetter("nbytes"),
+    ) -> None:
         super().__init__(model, traced_ns)
+        self._weigh = weigh
+        self._received = Ledger(model.n)
         self._node = node
         self._flows = _SocketFlows(lambda flow: send(flow.item, self._payloads.pop(flow.item.sequence)))
         self._pops = False
@@ -140,15 +152,15 @@ class LocalLinks(Links):
     def on_message(self, now_ns: int, message: Message) -> None:
         """Schedule the arrival of a message that has been received from another node."""
         role, tag = message.label
-        item = MessageInfo(self._node, message.nbytes, message.sequence, tag, message.fragment, role)
-        self._events.append((now_ns, lambda at_ns: [Arrival(at_ns, message.sender, item)]))
+        item = MessageInfo(self._node, self._weigh(message), message.sequence, tag, message.fragment, role)
+        self._events.append((now_ns, partial(self._arrive, message.sender, item)))
 
     def on_receipt(self, now_ns: int, receiver: int, sequence: int) -> None:
-        """Handle an acknowledgment from ``receiver`` by scheduling the end of the acknowledged transfer.
+        """Schedule the end of the transfer of the message with the number ``sequence`` to ``receiver``.
 
-        ``sequence`` is the sequence number of the message that ``receiver`` has received.
+        The message has left its socket. With ``legacy_sending``, the receiver has acknowledged it.
         """
-        self._events.append((now_ns, partial(self._finish_acknowledged, receiver, sequence)))
+        self._events.append((now_ns, partial(self._finish_sent, receiver, sequence)))
 
     def next_event(self) -> tuple[int, int]:
         return (self._events[0][0], 0) if self._events and not self._closed else (INFINITE_NS, 0)
@@ -158,14 +170,18 @@ class LocalLinks(Links):
         self._advance_time(at_ns)
         return handler(at_ns)
 
+    def _arrive(self, sender: int, item: MessageInfo, at_ns: int) -> list[Arrival]:
+        self._received.add("delivered", sender, self._node, item.nbytes)
+        return [Arrival(at_ns, sender, item)]
+
     def _enqueue_answer(self, sequence: int, at_ns: int) -> list[Arrival]:
         """Enqueue the answer to another node's request, now that this node has computed the answer."""
         item, queue = self._pending_answers.pop(sequence)
         self.put(at_ns, self._node, [item], queue=queue)
         return []
 
-    def _finish_acknowledged(self, receiver: int, sequence: int, at_ns: int) -> list[Arrival]:
-        """Finish the transfer that ``receiver`` has acknowledged, if it is still in progress."""
+    def _finish_sent(self, receiver: int, sequence: int, at_ns: int) -> list[Arrival]:
+        """Finish the transfer to ``receiver``, if it is still in progress."""
         flow = self._active[self._node].get(receiver)
         if flow is not None and flow.item.sequence == sequence:
             self._finish_transfer(at_ns, flow)  # Ignore the returned arrival: the receiver records it.
@@ -191,7 +207,7 @@ class LocalLinks(Links):
         super().put(now_ns, sender, ready, queue=queue)
 
     def lose_node(self, now_ns: int, sender: int) -> None:
-        """Drop all messages addressed to the failed node ``sender``, which will acknowledge nothing more."""
+        """Drop all messages addressed to the failed node ``sender``."""
         self._advance_time(now_ns)
         self._lost.add(sender)
         queue = self._queues[self._node]
@@ -220,7 +236,8 @@ class LocalLinks(Links):
         transfers = [tuple(transfer)[1:] for transfer in self.transfers[:max_transfers]]
         held = [item for _, item in self.messages_in_flight()]
         sent = self.sent_bytes[node], self.busy_ns[node]
-        return TrafficReport(node, *sent, [*self.ledger.entries()], held, transfers)  # type: ignore[arg-type]
+        received = [(sender, count, nbytes) for _, sender, _, count, nbytes in self._received.entries()]
+        return TrafficReport(node, *sent, [*self.ledger.entries()], held, transfers, received)  # type: ignore[arg-type]
 
     def _mark_committed(self, sender: int, sequence: int) -> None:
         """Do nothing, because a node on the real network need not be notified when a transfer starts.
@@ -274,6 +291,8 @@ class GatheredLinks(Links):
         self.reported: set[int] = set()
         self._held: list[tuple[int, MessageInfo]] = []
         self._fates: list[tuple[Fate, int, int, int, int]] = []
+        self._sent: dict[tuple[int, int], tuple[int, int]] = {}
+        self._received: dict[int, dict[int, tuple[int, int]]] = {}
 
     def add_report(self, report: TrafficReport) -> None:
         """Add one node's traffic report to the statistics."""
@@ -281,6 +300,13 @@ class GatheredLinks(Links):
         self.reported.add(node)
         self.sent_bytes[node], self.busy_ns[node] = report.sent_bytes, report.busy_ns
         self._fates += report.fates
+        for fate, sender, destination, messages, nbytes in report.fates:
+            if fate == "delivered" and sender == node:
+                self._sent[sender, destination] = messages, nbytes
+        if report.received is not None:
+            self._received[node] = {
+                sender: (messages, nbytes) for sender, messages, nbytes in report.received
+            }
         self._held += [(node, item) for item in report.held]
         self.transfers += [Transfer(node, *fields) for fields in report.transfers]
 
@@ -295,6 +321,20 @@ class GatheredLinks(Links):
             if sender in self.reported:
                 self.ledger.add(fate, sender, destination, nbytes, messages)
         self._fates.clear()
+        while self._sent:
+            self._count_unreceived(*self._sent.popitem())
+
+    def _count_unreceived(self, link: tuple[int, int], sent: tuple[int, int]) -> None:
+        """Count the messages that have left their sender, but have not reached the receiver, as in flight."""
+        sender, destination = link
+        if destination not in self._received:
+            return
+        received = self._received[destination].get(sender, (0, 0))
+        messages, nbytes = (each - arrived for each, arrived in zip(sent, received, strict=True))
+        if messages > 0:
+            self.ledger.add("delivered", sender, destination, -nbytes, -messages)
+            sizes = [nbytes] + [0] * (messages - 1)  # Only the totals are logged.
+            self._held += [(sender, MessageInfo(destination, size, 0, 0, 0, 0)) for size in sizes]
 
     def messages_in_flight(self) -> Iterator[tuple[int, MessageInfo]]:
         yield from self._held

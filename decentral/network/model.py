@@ -73,8 +73,8 @@ class LinkSettings:
             in the order in which they were sent.
         tcp: If true, links behave like TCP connections. Packet headers and acknowledgments use bandwidth.
             After a pause, a connection begins with TCP slow start. Transfers share the bandwidth with
-            proportional fairness. A message counts toward the sender's ``concurrency`` limit until the sender
-            gets the acknowledgment.
+            proportional fairness. The messages to one receiver share a connection and its window. A sender
+            starts its next message as soon as the last byte of a message has left.
         tcp_window_bytes: The maximum TCP window, in bytes. A connection carries at most this many bytes of
             payload per round trip. This setting requires ``tcp = true``. By default, the window is unlimited.
             To match the default buffers of Linux, use 4194304.
@@ -163,6 +163,7 @@ class NetworkModel:
         made_of: a sentence for the report that says how the bandwidths and latencies were derived, or None if
             the user gave them directly.
         real: whether this object stands for the real network between the hosts, whose properties are unknown.
+        legacy_sending: the value of ``run.legacy_sending``.
 
     Raises:
         ConfigError: an array has the wrong shape or an invalid value.
@@ -178,6 +179,7 @@ class NetworkModel:
     seeds: Seeds
     made_of: str | None = None
     real: bool = False
+    legacy_sending: bool = False
 
     def __post_init__(self) -> None:
         # Below 1 bit/s, the end time of a transfer could exceed INFINITE_NS, which means "never".
@@ -255,6 +257,13 @@ class NetworkModel:
         """Whether a model can arrive at the very time at which it is enqueued."""
         has_unlimited_link = self.hosts is not None or np.isinf(self.uplink_bps).any()
         return bool(has_unlimited_link and without_repeats(self.latency_ns).min() == 0)
+
+    @cached_property
+    def staggers_receivers(self) -> bool:
+        """Whether nodes avoid sending to the same receiver first, because its link could be a bottleneck."""
+        limits_downloads = self.settings.contention == "both" and bool(np.isfinite(self.downlink_bps).any())
+        has_order = self.settings.concurrency != "all"
+        return (limits_downloads or self.real) and has_order and not self.legacy_sending
 
     @cached_property
     def link_owner(self) -> NDArray[np.int64]:

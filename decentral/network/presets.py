@@ -204,7 +204,7 @@ class Real:
     Args:
         concurrency: The number of messages that a node can send at the same time. With ``"all"``, a node can
             send to all receivers in parallel, one message per receiver. A message counts toward the limit
-            until the receiver has acknowledged it.
+            until its last byte has left the socket.
     """
 
     concurrency: Annotated[int, Ge(1)] | Literal["all"] = 1

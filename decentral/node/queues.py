@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
+from itertools import pairwise
 from operator import attrgetter
 from typing import ClassVar, TypeAlias
 
@@ -56,6 +57,7 @@ class OutQueue:
         n: The number of nodes.
         d: The number of model parameters, which determines the maximum message size.
         copies_messages: Whether to send copies, because the algorithm may write to a message later.
+        staggers_receivers: Whether ``stagger`` changes the order of messages.
     """
 
     def __init__(
@@ -67,7 +69,9 @@ class OutQueue:
         n: int,
         d: int = 0,
         copies_messages: bool = False,
+        staggers_receivers: bool = False,
     ) -> None:
+        self._staggers_receivers = staggers_receivers
         self._communicator = communicator
         self._traffic = traffic
         self._node = node
@@ -118,6 +122,26 @@ class OutQueue:
             copies = {key: message.copied(writable=False).values for key, message in distinct.items()}
             outgoing = [(j, message._replace(values=copies[id(message.values)])) for j, message in outgoing]
         self._communicator.put(outgoing, role=role, queue=queue, at_ns=at_ns)
+
+    def stagger(self, items: Iterable[Outgoing]) -> list[Outgoing]:
+        """Return ``items`` in an order in which not all nodes send to the same receiver first.
+
+        If the receivers of a fragment are listed in ascending order, they start with the next ID after this
+        node's. Other orders are kept. The order changes only if download bandwidth is limited or real.
+        """
+        outgoing = list(items)
+        if not self._staggers_receivers:
+            return outgoing
+        positions: defaultdict[int, list[int]] = defaultdict(list)
+        for position, (_, message) in enumerate(outgoing):
+            positions[message.fragment].append(position)
+        for places in positions.values():
+            pairs = [outgoing[place] for place in places]
+            if all(earlier[0] <= later[0] for earlier, later in pairwise(pairs)):
+                pairs.sort(key=lambda pair: pair[0] < self._node)
+                for place, pair in zip(places, pairs, strict=True):
+                    outgoing[place] = pair
+        return outgoing
 
     def count(self, outgoing: Iterable[Outgoing]) -> None:
         """Check outgoing messages, and add them to the node's traffic counters.

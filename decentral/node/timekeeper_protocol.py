@@ -219,6 +219,7 @@ class TrafficReport(NamedTuple):
         held: The messages that are still in transit.
         transfers: The transfers that were recorded for the timeline figure, as (message, start, end,
             outcome).
+        received: The messages that have arrived at the node, as (sender, messages, bytes).
     """
 
     node: int
@@ -227,6 +228,7 @@ class TrafficReport(NamedTuple):
     fates: Sequence[tuple[Fate, int, int, int, int]]
     held: Sequence[MessageInfo]
     transfers: Sequence[tuple[MessageInfo, int, int, Outcome]]
+    received: Sequence[tuple[int, int, int]] | None = None
 
 
 TimekeeperMessage: TypeAlias = AdvanceGrant | TransferUpdate | Stop | NodeFailed | TargetReached

@@ -208,6 +208,11 @@ class TcpListener:
             raise RuntimeError("a worker needs its address table before it can send")
         return worker in self._addresses
 
+    def get_address(self, worker: int) -> str:
+        """Return the address of process number ``worker`` of the job, on another host."""
+        assert self._addresses is not None
+        return self._addresses[worker][0]
+
     def dial(self, socket: zmq.Socket[bytes], worker: int) -> None:
         """Connect ``socket`` with encryption to process number ``worker`` of the job, on another host."""
         assert self._addresses is not None

@@ -1,8 +1,8 @@
 """Send a node's messages over the real network between the hosts, instead of an emulated one.
 
-A background thread sends and receives while the node trains. The receiver acknowledges each message, and the
-sender waits for that acknowledgment before it starts the next transfer. Until then, further messages stay in
-the node's send queue, where the algorithm can still drop or replace them.
+A background thread sends and receives while the node trains. The next transfer starts when the last byte of a
+message has left its socket. Until then, further messages stay in the node's send queue, where the algorithm
+can still drop or replace them. With ``run.legacy_sending``, the sender waits for a receipt instead.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from math import inf
+from operator import attrgetter
 from typing import IO, Any
 
 import numpy as np
@@ -41,6 +42,7 @@ from decentral.node.timekeeper_protocol import (
     WorkerReady,
     decode_from_timekeeper,
 )
+from decentral.transport.send_progress import SendProgress
 from decentral.transport.sockets import MAX_CONNECTIONS, ZmqClient
 
 CLOCK_SAMPLES = 8
@@ -60,16 +62,27 @@ class RealNetworkClient(ZmqClient):
         host: the name of this host.
         traced_ns: transfers that start before this time are recorded.
         limits: the job's time limits, as keyword arguments for ``NodeTimekeeper``.
+        weigh: returns the size in bytes with which a message is counted.
         options: the arguments of ``ZmqClient``.
     """
 
     def __init__(
-        self, *, network: NetworkModel, host: str, traced_ns: int, limits: dict[str, int], **options: Any
+        self,
+        *,
+        network: NetworkModel,
+        host: str,
+        traced_ns: int,
+        limits: dict[str, int],
+        weigh: Callable[[Message], int] = attrgetter("nbytes"),
+        **options: Any,
     ) -> None:
         super().__init__(**options)
         self._host = host
         self._clock = WallClock()
-        self._links = LocalLinks(network, self._node, self._send, traced_ns)
+        self._links = LocalLinks(network, self._node, self._send, traced_ns, weigh)
+        self._waits_for_receipts = network.legacy_sending
+        self._transport.separates_receipts = network.legacy_sending
+        self._progress = SendProgress(self._poller, self._transport.get_remote_address)
         self._local_timekeeper = NodeTimekeeper(self._links, self._node, self._clock, **limits)
         self._calls: deque[Callable[[], None]] = deque()
         self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -139,7 +152,7 @@ class RealNetworkClient(ZmqClient):
         """Wait for messages before the job starts, and yield them.
 
         The messages come from other nodes or from the timekeeper, the process that coordinates the start.
-        Messages from other nodes are acknowledged. ``description`` says what the caller is waiting for, and
+        Greetings from other nodes are acknowledged. ``description`` says what the caller is waiting for, and
         appears in the error message if the wait times out.
         """
         self._wait_for_input(description.__str__, patient=False)
@@ -209,7 +222,8 @@ class RealNetworkClient(ZmqClient):
     def _run(self) -> None:
         try:
             while not self._closing:
-                if self._wakeup_fd in dict(self._poller.poll(self._local_timekeeper.wait_ms())):
+                wait_ms = self._progress.limit_wait_ms(self._local_timekeeper.wait_ms())
+                if self._wakeup_fd in dict(self._poller.poll(wait_ms)):
                     os.eventfd_read(self._wakeup_fd)
                 while self._calls:
                     self._calls.popleft()()
@@ -217,23 +231,26 @@ class RealNetworkClient(ZmqClient):
                     self._handle_control_message(control_message)
                 for message in self._receive_messages():
                     self._handle_message(message)
+                for receiver, sequence in self._progress.take_sent():
+                    self._links.on_receipt(self._clock.now_ns(), receiver, sequence)
                 for event in self._local_timekeeper.advance():
                     self._events.put(event)
         except BaseException as error:
             self._events.put(error)
+        finally:
+            self._progress.close()
 
     def _receive_control_messages(self) -> Iterator[FromTimekeeper]:
         while self._has_control_message:
             yield decode_from_timekeeper(self._control.recv())
 
     def _receive_messages(self) -> Iterator[Message]:
-        """Yield the messages that have arrived from other nodes, and acknowledge each one to its sender.
-
-        Acknowledgments (``Kind.RECEIPT``) are yielded too, but are not acknowledged.
-        """
+        """Yield the messages that have arrived from other nodes, and send the receipts that are needed."""
         while (messages := self._transport.receive_now()) is not None:
             for message in messages:
-                if message.kind is not Kind.RECEIPT:
+                if message.kind is Kind.HELLO or (
+                    self._waits_for_receipts and message.kind is not Kind.RECEIPT
+                ):
                     receipt = self._empty_message(Kind.RECEIPT)._replace(sequence=message.sequence)
                     self._transport.send([(message.sender, [receipt])])
                 yield message
@@ -241,6 +258,7 @@ class RealNetworkClient(ZmqClient):
     def _handle_control_message(self, control_message: FromTimekeeper) -> None:
         if isinstance(control_message, NodeFailed):
             self._local_timekeeper.lose(control_message.peer)
+            self._progress.forget(control_message.peer)
             self._transport.disconnect(control_message.peer)
         elif isinstance(control_message, Stop):
             self._events.put(self._local_timekeeper.end(control_message.at_ns))
@@ -257,6 +275,8 @@ class RealNetworkClient(ZmqClient):
 
     def _send(self, item: MessageInfo, message: Message) -> None:
         labeled = message._replace(label=(int(item.role), item.tag))
+        if not self._waits_for_receipts:
+            self._progress.watch(item.destination, item.sequence, message.nbytes)
         self.meta_bytes += self._transport.send([(item.destination, [labeled])])
 
     def _empty_message(self, kind: Kind) -> Message:

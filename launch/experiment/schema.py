@@ -495,6 +495,8 @@ class RunSettings(Settings):
         stop_at_target: whether a job ends shortly after it has reached the experiment's `target`. The time to
             the target stays the same, but the report has no final metric for such a job. This key needs
             emulated time. See docs/guides/sweeps.md.
+        legacy_sending: whether to send as version 0.3.0 did. Over TCP, a sender then waits for a receipt
+            after every message. Nodes send to the lowest ID first. decentral sets this key for older runs.
     """
 
     max_rounds: Annotated[int, Field(ge=1, examples=[60])] | None = None
@@ -510,6 +512,7 @@ class RunSettings(Settings):
     failure_deadline_s: Annotated[float, Field(gt=0, le=1e9, examples=[5.0])] | None = None
     merge_at_end: bool = False
     stop_at_target: bool = False
+    legacy_sending: bool = False
 
     @model_validator(mode="after")
     def _check_consistency(self) -> RunSettings:

@@ -118,6 +118,8 @@ def _compose_job(arm: Arm, seed: int, cache: SharedCache | None) -> JobSpec:
     recipe = collect_problems(problems, lambda: registry.make_recipe("algorithm", arm.algorithm))
     if task is None or model is None or partitioner is None or network is None or recipe is None or problems:
         raise ConfigError(list(dict.fromkeys(problems)))  # several steps report an unknown algorithm
+    if arm.run.legacy_sending:
+        network = replace(network, legacy_sending=True)
     fragmenter = Fragmenter(
         count=arm.fragments.count, map=arm.fragments.map, seeds=seeds, follows=model.follows
     )

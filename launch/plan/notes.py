@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import ceil, inf
+from pathlib import Path
 
 import numpy as np
 
@@ -39,7 +40,14 @@ from decentral.launch.plan.data_checks import (
     is_too_large_for_trial,
     samples_key,
 )
-from decentral.launch.plan.durations import estimate_round_s, sample_links, send_times_s, slowest_send_time_s
+from decentral.launch.plan.durations import (
+    emulate_sending_s,
+    estimate_round_s,
+    list_receivers,
+    sample_links,
+    send_times_s,
+    slowest_send_time_s,
+)
 from decentral.launch.plan.equivalent_arms import equivalent_arm_notes
 from decentral.launch.plan.gradient_checks import describe_unused_optimizer
 from decentral.launch.plan.idle_settings import describe_idle_settings
@@ -119,6 +127,7 @@ def _job_notes(job: JobSpec, fallbacks: Mapping[str, str], cache: SharedCache) -
         + _adversary_notes(job)
         + describe_bypassed_rule(job)
         + describe_server(job)
+        + _ignored_downloads_note(job)
         + _window_note(job)
         + _exact_sharing_note(job)
         + per_node_notes(job.arm)
@@ -259,22 +268,39 @@ def _find_worst_tcp_slowdown(
 def _tcp_send_times_s(job: JobSpec) -> tuple[float, float] | None:
     """Return the seconds needed to send one round's messages, without TCP and with TCP.
 
-    The estimate is for the slowest node. It assumes that every message begins with TCP's slow start, and that
-    there is no other traffic. The result is None if the job already emulates TCP, if its traffic is unknown,
-    or if TCP makes a round at most 10 % longer.
+    The estimate is for the slowest node. It assumes that every connection begins with TCP's slow start, and
+    that there is no other traffic. The result is None if the job already emulates TCP, if its traffic is
+    unknown, or if TCP makes a round at most 10 % longer.
     """
     arm, model, network = job.arm, job.world.outline, job.world.network
     if network.settings.tcp or has_irregular_traffic(arm) or not (traffic := estimate_traffic(job)):
         return None
     nbytes = ceil(model.parameters * model.value_bytes / arm.fragments.count)
+    compute_s = job.world.compute.nominal_ns / NS_PER_S
+
+    def is_much_longer(plain_s: float, tcp_s: float) -> bool:
+        return tcp_s - plain_s > 0.1 * (plain_s + compute_s)
+
+    # This bound lets every message start slowly. It spares most jobs the emulation.
     wire_bytes = tcp.wire_bytes(nbytes)
     bps, round_trip_ns = sample_links(job)
-    pauses_ns = tcp.slow_start_ns(8 * wire_bytes, bps, round_trip_ns)
-    pauses_ns += round_trip_ns  # the sender waits for the acknowledgment
-    plain_s = slowest_send_time_s(job, traffic.messages, nbytes)
-    tcp_s = slowest_send_time_s(job, traffic.messages, wire_bytes, pauses_ns)
-    round_s = plain_s + job.world.compute.nominal_ns / NS_PER_S
-    return (plain_s, tcp_s) if tcp_s - plain_s > 0.1 * round_s else None
+    pauses_ns = tcp.slow_start_ns(8 * wire_bytes, bps, round_trip_ns) + round_trip_ns
+    bounds_s = send_times_s(job, traffic.messages, wire_bytes, pauses_ns)
+    if not is_much_longer(slowest_send_time_s(job, traffic.messages, nbytes), bounds_s.max()):
+        return None
+    emulate_s = partial(emulate_sending_s, job, int(bounds_s.argmax()), traffic.messages, nbytes)
+    times_s = emulate_s(tcp=False), emulate_s(tcp=True)
+    return times_s if is_much_longer(*times_s) else None
+
+
+def _ignored_downloads_note(job: JobSpec) -> list[str]:
+    """Return a note if the job's network file has download bandwidths that the job does not use."""
+    network = job.world.network
+    path = job.arm.network.settings.get("path")
+    if path is None or network.settings.contention == "both" or np.isinf(network.downlink_bps).all():
+        return []
+    problem = f"the download bandwidths in {Path(path).name} have no effect"
+    return [format_problem("network.contention", "uplink", problem, 'to use them, set it to "both"')]
 
 
 def _exact_sharing_note(job: JobSpec) -> list[str]:
@@ -329,11 +355,15 @@ def _window_limited_s(messages: float, nbytes: int, job: JobSpec) -> tuple[float
     unlimited window and with the default window. TCP's slow start is ignored. The result is None if the
     default window makes a round at most 10 % longer.
     """
+    if job.world.network.settings.concurrency != 1:  # The messages to one receiver follow each other.
+        connections = min(messages, len(set(list_receivers(job, 0, ceil(messages)))))
+        nbytes = ceil(nbytes * messages / connections)
+        messages = connections
     wire_bytes = tcp.wire_bytes(nbytes)
     bps, round_trip_ns = sample_links(job)
     waits_ns = tcp.window_wait_ns(nbytes, tcp.LINUX_WINDOW_BYTES, bps, round_trip_ns)
-    unlimited_s = send_times_s(job, messages, wire_bytes, round_trip_ns)
-    limited_s = send_times_s(job, messages, wire_bytes, round_trip_ns + waits_ns)
+    unlimited_s = send_times_s(job, messages, wire_bytes, 0.0)
+    limited_s = send_times_s(job, messages, wire_bytes, waits_ns)
     if job.world.synchronous:  # All nodes wait for the slowest one.
         before_s, after_s = float(unlimited_s.max()), float(limited_s.max())
     else:

@@ -339,7 +339,12 @@ class WorkerProcess:
             network = self.workload.world.network_with_server
             traced_ns, limits = self.workload.traced_ns, self.workload.limits
             client_class = partial(
-                RealNetworkClient, network=network, host=self.host, traced_ns=traced_ns, limits=limits
+                RealNetworkClient,
+                network=network,
+                host=self.host,
+                traced_ns=traced_ns,
+                limits=limits,
+                weigh=self.workload.payload_bytes,
             )
         is_emulated = self.workload.run.clock == "virtual"
         # The observer ends with the evaluated nodes, so time must never pause for the models of other nodes.

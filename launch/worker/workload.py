@@ -397,6 +397,7 @@ def build_participant(
         statistics=world.outline.statistics,
         untrained=workload.untrained,
         sends_any_time=is_custom,
+        staggers_receivers=world.network.staggers_receivers,
         copies_messages=not read_traits(algorithm).only_reads_messages,
         allocate=allocate,
         functions=_build_functions(workload, node, learner),

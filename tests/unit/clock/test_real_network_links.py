@@ -84,7 +84,7 @@ def payload(sender: int, sequence: int, role: Role = Role.LATEST, tag: int = 0) 
 
 
 def test_flush_drops_messages_that_have_not_started() -> None:
-    """One transfer runs at a time, and it ends when the receiver acknowledges it."""
+    """One transfer runs at a time, and it ends when its socket reports that."""
     harness = NodeHarness()
     harness.put("backlog", (0, 0), (1, 1), (3, 2))
     assert harness.sent == [(0, 0)]
@@ -128,6 +128,16 @@ def test_message_replaced_before_use_does_not_count_as_delivered() -> None:
         harness.timekeeper.advance()
     harness.gathered.add_report(TrafficReport(4, 8, 0, [("delivered", 4, ME, 2, 8)], [], []))
     assert harness.count_outcomes() == {"made": 2, "delivered": 1, "replaced": 1}
+
+
+def test_messages_that_were_sent_but_not_received_are_in_flight() -> None:
+    harness = NodeHarness()
+    harness.put("backlog", (0, 0), (0, 1), (0, 2))
+    for sequence in range(3):
+        harness.acknowledge(0, sequence)
+    harness.gathered.add_report(TrafficReport(0, 0, 0, [], [], [], received=[(ME, 1, 4)]))
+    assert harness.count_outcomes() == {"made": 3, "delivered": 1, "in_flight": 2}
+    assert sum(item.nbytes for _, item in harness.gathered.messages_in_flight()) == 8
 
 
 def test_a_lost_node_holds_no_slot() -> None:

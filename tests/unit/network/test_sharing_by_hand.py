@@ -154,10 +154,10 @@ def test_latency_applies_in_its_own_direction():
     assert arrival_times(arrivals) == {(0, 0): 1030, (1, 0): 1070}
 
 
-def test_with_tcp_the_next_transfer_waits_for_the_acknowledgment():
+def test_with_tcp_the_next_transfer_does_not_wait_for_an_acknowledgment():
     model = network(2, up=math.inf, latency_ns=[[0, 30], [70, 0]], tcp=True)
     _, arrivals = run_puts(model, Put(0, 0, messages_to(1, 1)))
-    assert arrival_times(arrivals) == {(0, 0): 30, (0, 1): 30 + 70 + 30}
+    assert arrival_times(arrivals) == {(0, 0): 30, (0, 1): 30}
 
 
 @pytest.mark.parametrize(("traced_ns", "starts_ns"), [(0, []), (1000, [0]), (1001, [0, 1000])])

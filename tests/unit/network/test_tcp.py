@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -63,8 +64,10 @@ def test_idle_connection_restarts_with_slow_start(nbytes: int, measured_s: float
     assert first.at_ns - 6 * S == pytest.approx(measured_s * S, rel=0.03)
     extra_ns = tcp.slow_start_ns(wire_bits(nbytes), np.array([20e6]), np.array([100 * MS]))
     assert extra_ns == pytest.approx([arrival_after_idle_ns(nbytes) - 50 * MS - wire_bits(nbytes) / 0.02])
-    if nbytes != 250_000:  # At this size, the window is still smaller than the bandwidth-delay product.
-        assert second.at_ns - first.at_ns == pytest.approx(100 * MS + wire_bits(nbytes) / 0.02, abs=2)
+    if (
+        nbytes == 2_500_000
+    ):  # At the other sizes, the window is still smaller than the bandwidth-delay product.
+        assert second.at_ns - first.at_ns == pytest.approx(wire_bits(nbytes) / 0.02, abs=2)
 
 
 def test_single_transfer_gets_the_bottleneck_bandwidth() -> None:
@@ -96,9 +99,9 @@ def test_link_is_free_for_others_while_a_connection_awaits_acks() -> None:
     assert arrival_times(arrivals)[0, 0] == pytest.approx(100 * MS + rest_ns + 50 * MS, abs=2)
 
 
-def test_transfer_slot_is_held_until_the_receiver_acknowledges() -> None:
+def test_in_older_runs_the_slot_is_held_until_the_receiver_acknowledges() -> None:
     """Until the acknowledgment arrives, a flush drops queued messages but cannot abort the sent one."""
-    model = network(N, abort_on_flush=True, **WIDE_AREA)
+    model = replace(network(N, abort_on_flush=True, **WIDE_AREA), legacy_sending=True)
     sent_ns = round(wire_bits(1000) / 0.02)
     first = Put(0, 0, [make_message_info(1, 1000, 0), make_message_info(2, 1000, 1)])
     _, arrivals = run_puts(model, first)
@@ -119,7 +122,7 @@ def test_transfer_slot_is_held_until_the_receiver_acknowledges() -> None:
     assert [each.sequence for _, each in links.messages_in_flight()] == [1]
 
 
-def test_ack_queues_behind_the_receivers_outgoing_packets() -> None:
+def test_in_older_runs_the_receipt_queues_behind_the_receivers_outgoing_packets() -> None:
     """The acknowledgment queues behind three packets that the receiver is sending.
 
     That takes 3 x 1514 ns at one byte per ns, and ten times as long on the slow link.
@@ -129,7 +132,8 @@ def test_ack_queues_behind_the_receivers_outgoing_packets() -> None:
         Put(0, 0, [make_message_info(1, 1448, 0), make_message_info(3, 1448, 1)]),
     )
     for rate, waits_ns in ((1.0, 3 * 1514), (0.1, 30 * 1514)):
-        _, arrivals = run_puts(network(N, up=[1.0, rate, 1.0, 1.0], tcp=True), busy, first)
+        model = replace(network(N, up=[1.0, rate, 1.0, 1.0], tcp=True), legacy_sending=True)
+        _, arrivals = run_puts(model, busy, first)
         assert arrival_times(arrivals)[0, 1] == pytest.approx(2 * 1514 + waits_ns, rel=1e-3)
 
 
@@ -211,7 +215,7 @@ PUTS = st.lists(
 @st.composite
 def wide_area_networks(draw: st.DrawFn) -> Any:
     """Draw a network on which TCP windows affect the transfer times."""
-    return network(
+    model = network(
         N,
         up=draw(st.lists(st.sampled_from([1 * MBPS, 20 * MBPS, np.inf]), min_size=N, max_size=N)),
         latency_ns=draw(st.sampled_from([0, 5 * MS, 50 * MS])),
@@ -225,6 +229,7 @@ def wide_area_networks(draw: st.DrawFn) -> Any:
         tcp=True,
         tcp_window_bytes=draw(st.sampled_from([None, 20_000])),
     )
+    return replace(model, legacy_sending=draw(st.booleans()))
 
 
 @pytest.mark.slow

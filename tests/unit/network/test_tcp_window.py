@@ -107,7 +107,7 @@ def test_note_reports_send_times_with_and_without_the_window_limit() -> None:
     (note,) = window_notes(400)
     assert str(WINDOW) in note
     before_s, after_s = map(float, re.findall(r"([\d.]+) s\b", note))
-    assert before_s == pytest.approx(3 * (wire_bits(400_000_000) / 1e9 + 0.2), rel=0.01)
+    assert before_s == pytest.approx(3 * wire_bits(400_000_000) / 1e9, rel=0.01)
     assert after_s == pytest.approx(3 * 400e6 / WINDOW * 0.2, rel=0.01)
 
 

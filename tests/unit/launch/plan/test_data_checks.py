@@ -386,11 +386,12 @@ def test_note_if_the_round_limit_ends_arms_at_very_different_times(
         assert [each.time_s for each in predictions] == pytest.approx([0.2, 4.2], rel=0.05)
 
 
-@pytest.mark.parametrize(("concurrency", "expected_s"), [(1, 0.403), (2, 0.201)])
+@pytest.mark.parametrize(("concurrency", "expected_s"), [(1, 0.203), (2, 0.103)])
 def test_note_estimates_the_round_time_with_tcp(tmp_path: Path, concurrency: int, expected_s: float) -> None:
     """Each node sends its model to two neighbors, with a round-trip time of 100 ms.
 
-    The time in the note must match how long the emulated link is busy with TCP enabled.
+    A model needs 18 packets, so the last 8 wait for one round trip. The time in the note must also match
+    how long the emulated link is busy with TCP enabled.
     """
     study = load_digits_study(
         tmp_path, f"network={{name='star', latency_ms=25.0, concurrency={concurrency}}}"
@@ -409,6 +410,33 @@ def test_note_estimates_the_round_time_with_tcp(tmp_path: Path, concurrency: int
     while links.next_event()[0] < INFINITE_NS:
         links.step()
     assert links.busy_ns[0] / NS_PER_S == pytest.approx(expected_s, rel=0.05)
+
+
+def test_small_fragments_do_not_wait_in_the_estimate_for_tcp(tmp_path: Path) -> None:
+    """Each fragment goes to two random nodes, so no connection needs more than its initial window."""
+    network = "network={name='star', latency_ms=25.0}"
+    mosaic = "algorithm=mosaic", "fragments.count=16", "topology={name='regular', degree=2, dynamic=true}"
+    assert study_notes(load_digits_study(tmp_path, network, "nodes=16", *mosaic), {}) == []
+
+
+@pytest.mark.parametrize(
+    ("content", "contention", "is_noted"),
+    [
+        ('{"uplink_mbps": 100, "downlink_mbps": 4}', "uplink", True),
+        ('{"uplink_mbps": 100, "downlink_mbps": 4}', "both", False),
+        ('{"uplink_mbps": 100}', "uplink", False),
+    ],
+)
+def test_note_if_the_download_bandwidths_of_a_file_are_ignored(
+    tmp_path: Path, content: str, contention: str, is_noted: bool
+) -> None:
+    (tmp_path / "rates.json").write_text(content, encoding="utf-8")
+    network = f"network={{name='file', path='{tmp_path / 'rates.json'}', contention='{contention}'}}"
+    expected = (
+        'network.contention = "uplink": the download bandwidths in rates.json have no effect; to use them, '
+        'set it to "both"'
+    )
+    assert study_notes(load_digits_study(tmp_path, network), {}) == [expected] * is_noted
 
 
 def test_tcp_note_considers_the_whole_timeline(tmp_path: Path) -> None:

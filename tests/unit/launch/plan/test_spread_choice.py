@@ -21,7 +21,7 @@ BLOCKED = LinkReport(["h1 cannot connect to h2: timed out"])
 
 @dataclass
 class GivenMeasurements:
-    """Hosts that need ``sample_s`` for a sample, apart from the ``slowdowns``, and that record the requests."""
+    """Hosts that need ``sample_s`` for a sample, apart from the ``slowdowns``. Requests are recorded."""
 
     hosts: Hosts
     sample_s: float = 0.001
