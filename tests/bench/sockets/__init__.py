@@ -1,0 +1,1 @@
+"""A reference for the emulated network: the same message schedules on plain Linux TCP sockets."""
