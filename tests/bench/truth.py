@@ -1,89 +1,69 @@
-"""Validate emulated time against a real network of lab hosts with traffic-shaped links.
+"""Compare the time to a target accuracy on the real network of lab hosts with that in emulated time.
 
-    python -m tests.bench.truth                 # all, half an hour; needs root (tests/lab/README.md)
-    python -m tests.bench.truth DivShare both   # only experiments whose name has these words
+    python -m tests.bench.truth          # 25 minutes; needs root (tests/lab/README.md)
+    python -m tests.bench.truth --aws    # compare an all-reduce with published measurements instead
 
-The script prints a JSON line per experiment with the real result, the emulated result and the error. Ten
-hosts run one node each, and half of them have slow links. Most experiments do not train, so that CPU speed
-does not matter, but their messages are as large as a model. The emulation gets only the configured
-bandwidths, and no measurements from the real run. The verdicts of the real runs say whether the nodes had
-enough CPU cores.
+Five algorithms train on ten hosts with one node each, and half of the hosts have slow links. The emulation
+gets only the configured bandwidths, and no measurements from the real run. The verdicts of the real jobs say
+whether the nodes had enough CPU cores. ``tests.bench.sockets`` checks the network without decentral's sender.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
-import sys
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from itertools import combinations
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any
 
 import numpy as np
-from scipy.stats import t
+from scipy.stats import ttest_rel
 
 from decentral.messages import MessageInfo
 from decentral.network.links import Links
 from decentral.network.model import NetworkModel
 from decentral.seeding import Seeds
+from tests.bench.sockets.scenario import NETWORKS, NODES
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import run_cli
 
-T = TypeVar("T")
-FAST_MBIT, SLOW_MBIT = 20.0, 4.0
-SLOW = (1, 3, 4, 6, 9)
-RATES = [SLOW_MBIT if node in SLOW else FAST_MBIT for node in range(10)]
-FAR_MS = 50.0
-"""One-way latency in the experiments with single messages."""
-CONGESTION_CONTROL = "reno"
-"""The TCP congestion control that the emulation models. The machine's default may be BBR."""
-FIXED = 'topology = { name = "regular", degree = 4 }'
-PER_FRAGMENT = 'topology = { name = "regular", degree = 2, dynamic = true }\nfragments.count = 8'
-
-
-class Schedule(NamedTuple):
-    """A benchmark experiment: an algorithm, its model size and timing, and the unit of the result."""
-
-    name: str
-    algorithm: str
-    parameters: int
-    window_s: float
-    rounds: int
-    more: str = ""
-    unit: str = "% arrived of fast and slow senders"
-
-
-SCHEDULES = (
-    Schedule("D-PSGD", '"dpsgd"', 250_000, 0.5, 8, FIXED, "s a round"),
-    Schedule("Mosaic", '"mosaic"', 500_000, 0.5, 8, PER_FRAGMENT, "s a round"),
-    Schedule("DivShare", '{ name = "divshare", recipients = 4 }', 625_000, 4.0, 8, "fragments.count = 10"),
-    Schedule("SWIFT", '"swift"', 625_000, 4.0, 8, FIXED),
-    Schedule("AD-PSGD", '{ name = "adpsgd", exchanges = 1 }', 625_000, 4.0, 8),
-)
-LINKS = (("uplink", 1), ("both", 1), ("both", "all"))
-"""Pairs of the ``contention`` setting (which links are the bottleneck) and the transfers at a time."""
-ALL_AT_ONCE = ("D-PSGD", "DivShare")
-"""The algorithms that are also measured with unlimited concurrent transfers."""
-MESSAGES = [
-    Schedule(f"{4 * values // 1000} kB", '"dpsgd"', values, 6.0, 4, 'topology = "ring"', "s after a pause")
-    for values in (6_250, 62_500, 625_000)
-]
-"""Experiments in which two nodes send each other one message every 6 s, with a latency of ``FAR_MS``."""
-
-
-TARGET, SEEDS = 0.6, [1, 2, 3]
-"""The target accuracy and the seeds of the experiments that train."""
-LEARNING = [
-    Schedule(
-        "DivShare", '{ name = "divshare", recipients = 4 }', 0, 0.7, 40, "fragments.count = 10", "s to 60 %"
-    ),
-    Schedule("SWIFT", '"swift"', 0, 0.7, 40, FIXED, "s to 60 %"),
-]
+UPLINKS_MBPS = NETWORKS["stragglers"].uplinks_mbps
+TARGET = 0.6
+ARMS = "DivShare", "SWIFT", "AD-PSGD", "Mosaic", "EL"
+EXPERIMENT = f"""
+name = "truth"
+nodes = {NODES}
+data = {{ name = "truth_model:TASK", partition = {{ name = "dirichlet", alpha = 0.1 }} }}
+train = {{ lr = 0.1, batch = 8, local_steps = 16 }}
+compute = {{ time_per_round = 0.7 }}
+run = {{ time_limit_s = 35.0, test_after = 1, save_models = false }}
+[[arm]]
+name = "DivShare"
+algorithm = {{ name = "divshare", recipients = 4 }}
+fragments.count = 10
+[[arm]]
+name = "SWIFT"
+algorithm = "swift"
+topology = {{ name = "regular", degree = 4 }}
+[[arm]]
+name = "AD-PSGD"
+algorithm = {{ name = "adpsgd", exchanges = 2 }}
+[[arm]]
+name = "Mosaic"
+algorithm = "mosaic"
+topology = {{ name = "regular", degree = 2, dynamic = true }}
+fragments.count = 10
+[[arm]]
+name = "EL"
+algorithm = "epidemic"
+topology = {{ name = "regular", degree = 2, dynamic = true }}
+"""
 MODEL = """
 from sklearn.datasets import load_digits
 from torch import nn
@@ -101,49 +81,6 @@ TASK = task(
 """A task that needs hardly more computation than digits, but has 17 times larger messages (0.4 MB)."""
 
 
-def format_experiment(schedule: Schedule, nodes: int) -> str:
-    """Return the experiment file for both the real and the emulated run, without a ``network`` table."""
-    if schedule.parameters:
-        task = f"""
-data = {{ name = "quadratic", d = {schedule.parameters} }}
-train = {{ mode = "none", lr = 0.1, batch = 1, local_steps = 1 }}
-"""
-    else:
-        task = f"""
-seeds = {SEEDS}
-data = {{ name = "truth_model:TASK", partition = {{ name = "dirichlet", alpha = 0.1 }} }}
-train = {{ lr = 0.1, batch = 8, local_steps = 8 }}
-"""
-    test_after = 1000 if schedule.parameters else 2
-    return f"""
-name = "truth"
-nodes = {nodes}
-{task}
-compute = {{ time_per_round = {schedule.window_s} }}
-run = {{ max_rounds = {schedule.rounds}, test_after = {test_after}, save_models = false }}
-arm = [{{ name = "arm", algorithm = {schedule.algorithm} }}]
-{schedule.more}
-"""
-
-
-def read_results(schedule: Schedule, out: Path) -> list[float]:
-    """Return the results of a run in ``schedule.unit``. An experiment that trains has one per seed."""
-    if not schedule.parameters:
-        return [time_to_target_s(job) for job in sorted(out.glob("*/arm/seed-*"))]
-    (job,) = out.glob("*/arm/seed-1")
-    if not schedule.unit.startswith("%"):
-        ends = [json.loads(log.read_text().splitlines()[-1]) for log in (job / "nodes").iterdir()]
-        round_s = max(end["time_s"] / end["round"] for end in ends)
-        return [round_s - schedule.window_s if "pause" in schedule.unit else round_s]
-    enqueued, arrived = Counter[bool](), Counter[bool]()
-    for line in map(json.loads, (job / "network.jsonl").read_text().splitlines()):
-        if line["event"] == "links":
-            slow = line["node"] in SLOW
-            enqueued[slow] += sum(line["made_bytes"])
-            arrived[slow] += sum(line["delivered_bytes"]) + sum(line["replaced_bytes"])
-    return [100 * arrived[slow] / enqueued[slow] for slow in (False, True)]
-
-
 def time_to_target_s(job: Path) -> float:
     """Return the time at which the linearly interpolated mean accuracy of the nodes reaches ``TARGET``."""
     curves = []
@@ -155,70 +92,58 @@ def time_to_target_s(job: Path) -> float:
     return float(times[np.argmax(mean >= TARGET)]) if (mean >= TARGET).any() else float("inf")
 
 
-def run_on_real_network(
-    file: Path, folder: Path, hosts: Path, concurrency: Any, read: Callable[[Path], T]
-) -> T:
-    """Run ``file`` on the real network of ``hosts``, and return the result of ``read`` on the output."""
-    network = f'network={{name = "real", concurrency = {json.dumps(concurrency)}}}'
-    with tempfile.TemporaryDirectory(dir=folder) as out, high_priority():
-        return run_and_read(file, Path(out), read, "--set", network, "--hosts", hosts)
-
-
-def run_and_read(file: Path, out: Path, read: Callable[[Path], T], *options: str | Path) -> T:
-    run = run_cli("run", file, "--no-report", "--no-reuse", "--out", out, *options, timeout_s=1200)
+def measure_times(file: Path, out: Path, *options: str | Path) -> dict[str, list[float]]:
+    """Run the experiment, and return each arm's time to the target for each seed."""
+    run = run_cli("run", file, "--no-report", "--out", out, *options, timeout_s=7200)
     if run.returncode:
         raise RuntimeError(run.stdout)
-    return read(out)
-
-
-def compare_with_real(
-    schedule: Schedule, *, lab: Lab, folder: Path, rates: Sequence[float], **links: Any
-) -> dict[str, Any]:
-    """Run an experiment on the real and the emulated network, and return both results and the error.
-
-    The real run uses the first hosts of ``lab``, whose bandwidths in Mbit/s are ``rates``.
-    """
-    hosts = write_hosts(lab, folder / "hosts.toml", hosts=range(1, len(rates) + 1))
-    file, network = folder / "experiment.toml", folder / "network.json"
-    file.write_text(format_experiment(schedule, len(rates)), encoding="utf-8")
-    (folder / "truth_model.py").write_text(MODEL, encoding="utf-8")
-    link_settings = {
-        "uplink_mbps": rates,
-        "downlink_mbps": rates,
-        "latency_ms": links.pop("latency_ms", 0.05),
-    }
-    network.write_text(json.dumps(link_settings), encoding="utf-8")
-    network_settings = {"name": "file", "path": str(network), "tcp": True, **links}
-    table = ", ".join(f"{key} = {json.dumps(value)}" for key, value in network_settings.items())
-    read = partial(read_results, schedule)
-
-    def read_with_verdicts(out: Path) -> tuple[list[float], list[str]]:
-        verdicts = [json.loads(path.read_text())["verdict"] for path in out.glob("*/arm/*/fidelity.json")]
-        return read(out), verdicts
-
-    results = {}
-    results["real"], verdicts = run_on_real_network(
-        file, folder, hosts, links["concurrency"], read_with_verdicts
-    )
-    with tempfile.TemporaryDirectory(dir=folder) as out:
-        options = ("--set", f"network={{{table}}}", "--executor", "inline")
-        results["emulated"] = run_and_read(file, Path(out), read, *options)
-    pairs = list(zip(results["real"], results["emulated"], strict=True))
-    points = schedule.unit.startswith("%")
-    errors = [
-        emulated_value - real_value if points else 100 * (emulated_value / real_value - 1)
-        for real_value, emulated_value in pairs
-    ]
-    if not schedule.parameters:  # report the mean over seeds and the half-width of its 95 % interval
-        half_width = t.ppf(0.975, len(errors) - 1) * np.std(errors, ddof=1) / np.sqrt(len(errors))
-        errors = [float(np.mean(errors)), float(half_width)]
+    (manifest,) = out.glob("*/manifest.json")
+    jobs = json.loads(manifest.read_text())["jobs"]
     return {
-        **{way: [round(value, 3) for value in values] for way, values in results.items()},
-        "unit": schedule.unit,
-        "error": [round(error, 1) for error in errors],
-        "error_unit": "points" if points else "%",
-        "verdicts": verdicts,
+        arm: [time_to_target_s(manifest.parent / job["folder"]) for job in jobs if job["arm"] == arm]
+        for arm in ARMS
     }
+
+
+def compare_arms(first_s: list[float], second_s: list[float]) -> str:
+    """Return the mean ratio of two arms' times, with a star if a paired t-test finds it significant."""
+    first, second = np.log([first_s, second_s])
+    return f"{np.exp(np.mean(first - second)):.2f}{'*' * int(ttest_rel(first, second).pvalue < 0.05)}"
+
+
+def compare_learning(folder: Path, seeds: str) -> None:
+    """Run the experiment in emulated time and on the real network, and print both results."""
+    file = folder / "experiment.toml"
+    file.write_text(EXPERIMENT, encoding="utf-8")
+    (folder / "truth_model.py").write_text(MODEL, encoding="utf-8")
+    links = folder / "network.json"
+    links.write_text(json.dumps({"uplink_mbps": UPLINKS_MBPS, "latency_ms": 0.05}), encoding="utf-8")
+    emulated_network = f'network={{name = "file", path = "{links}", tcp = true}}'
+    times_s = {}
+    with ExitStack() as stack, high_priority():
+        lab = stack.enter_context(Lab(NODES))
+        for i, mbps in enumerate(UPLINKS_MBPS, start=1):
+            lab.exec(i, "sysctl", "-w", "net.ipv4.tcp_congestion_control=cubic")
+            # The lab acknowledges every packet to speed up ssh, which Linux does not do by default.
+            lab.exec(i, "ip", "route", "change", f"{lab.network.prefix}.0/24", "dev", "eth0")
+            lab.shape_traffic(i, mbps)
+        options = (
+            "--seeds",
+            seeds,
+            "--set",
+            "network=real",
+            "--hosts",
+            write_hosts(lab, folder / "hosts.toml"),
+        )
+        times_s["real"] = measure_times(file, folder / "real", *options)
+    options = "--seeds", seeds, "--set", emulated_network, "--executor", "inline"
+    times_s["emulated"] = measure_times(file, folder / "emulated", *options)
+    for way, by_arm in times_s.items():
+        print(way, json.dumps({arm: np.round(values, 1).tolist() for arm, values in by_arm.items()}))
+    for first, second in combinations(ARMS, 2):
+        ratios = {way: compare_arms(by_arm[first], by_arm[second]) for way, by_arm in times_s.items()}
+        print(f"{first} / {second}", json.dumps(ratios))
+    print(dict(Counter(json.loads(path.read_text())["verdict"] for path in folder.rglob("fidelity.json"))))
 
 
 PARAMETERS, MACHINES = 30_846_720, 4
@@ -264,42 +189,16 @@ def high_priority() -> Iterator[None]:
 
 
 def main() -> None:
-    """Run the experiments that the command line selects, and print their results."""
-    filters = sys.argv[1:]
-
-    def run_if_selected(name: str, compare: Callable[[], dict[str, Any]]) -> None:
-        if all(text in name for text in filters):
-            print(json.dumps({"schedule": name, **compare()}), flush=True)
-
-    for mbit in MEASURED:
-        run_if_selected(f"DiLoCo and LocalSGD at {mbit} Mbit/s", partial(compare_all_reduce, mbit))
-    with tempfile.TemporaryDirectory() as scratch, ExitStack() as stack:
-        with high_priority():
-            lab = stack.enter_context(Lab(len(RATES)))
-        for i in range(1, lab.n + 1):
-            lab.exec(i, "sysctl", "-w", f"net.ipv4.tcp_congestion_control={CONGESTION_CONTROL}")
-        folder = Path(scratch)
-        compare = partial(compare_with_real, lab=lab, folder=folder)
-        for contention, concurrency in LINKS:
-            for i, mbit in enumerate(RATES, start=1):
-                lab.shape_traffic(i, mbit, mbit if contention == "both" else None)
-            links: dict[str, Any] = {"contention": contention, "concurrency": concurrency}
-            for schedule in SCHEDULES:
-                if concurrency == "all" and schedule.name not in ALL_AT_ONCE:
-                    continue
-                name = f"{schedule.name}, {contention}, {concurrency}"
-                run_if_selected(name, partial(compare, schedule, rates=RATES, **links))
-        for i, mbit in enumerate(RATES, start=1):
-            lab.shape_traffic(i, mbit)
-        for schedule in LEARNING:
-            run_if_selected(f"{schedule.name} learns", partial(compare, schedule, rates=RATES, concurrency=1))
-        with high_priority():
-            lab.add_latency(1, FAR_MS)
-        for i in (1, 2):
-            lab.shape_traffic(i, FAST_MBIT)
-        links = {"rates": [FAST_MBIT] * 2, "latency_ms": FAR_MS, "concurrency": 1}
-        for schedule in MESSAGES:
-            run_if_selected(f"message of {schedule.name}", partial(compare, schedule, **links))
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--seeds", default="1,2,3,4,5")
+    parser.add_argument("--aws", action="store_true")
+    options = parser.parse_args()
+    if options.aws:
+        for mbit in MEASURED:
+            print(f"{mbit} Mbit/s", json.dumps(compare_all_reduce(mbit)))
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        compare_learning(Path(folder), options.seeds)
 
 
 if __name__ == "__main__":
