@@ -6,6 +6,7 @@ The estimates are rough, and only their ratios matter. They never affect the res
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from math import hypot
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -128,4 +129,4 @@ def estimate_split_time(
         longest = max(longest, _estimate_time_alone(job) + cost.cpu / job.arm.nodes)
         link_time += cost.link
     busiest = max(loads[name] / speed for name, speed in speeds.items() if speed)
-    return max(longest / slowest_core, busiest) + link_time
+    return hypot(max(longest / slowest_core, busiest), link_time)  # Sending and training partly overlap.

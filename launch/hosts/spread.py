@@ -20,7 +20,7 @@ from decentral.launch.hosts.placement import estimate_speeds, place_by_facts, pl
 from decentral.launch.hosts.requirements import check_facts, check_job_on_hosts, estimate_host_memory
 
 Spread: TypeAlias = Literal["auto", "runs", "nodes"]
-MIN_SPEEDUP = 1.2
+MIN_SPEEDUP = 1.1
 """By default, jobs that could stay on single hosts are split only if that promises at least this speedup."""
 OPEN_PORTS_ADVICE = (
     "To split jobs, open a range of TCP ports between the hosts, with a port for each node, and set ports in "

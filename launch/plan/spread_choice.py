@@ -37,7 +37,7 @@ from decentral.training.interfaces import FLOAT_BYTES
 
 _BYTE_CPU_S = 6.6e-9
 """The CPU time to encrypt, send and receive one byte, measured on a 2 GHz Xeon."""
-_MESSAGE_S = 0.001
+_MESSAGE_S = 0.0002
 _ROUND_S = 0.01
 """The time that a node loses per message and per round if the timekeeper is on another host."""
 _SAME_SPEED = 0.85

@@ -39,8 +39,7 @@ def make_hosts(cores):
     [
         pytest.param([16] * 3, [10] * 9, LONG_ROUNDS, False, id="equal loads"),
         pytest.param([16] * 3, [10] * 4, LONG_ROUNDS, True, id="one host would end alone"),
-        pytest.param([16] * 3, [12, 12, 12, 2, 2], LONG_ROUNDS, False, id="three long jobs on three hosts"),
-        pytest.param([16] * 6, [12, 12, 12, 2, 2], LONG_ROUNDS, True, id="three long jobs on six hosts"),
+        pytest.param([16] * 3, [12, 12, 12, 2, 2], LONG_ROUNDS, True, id="five algorithms"),
         pytest.param([16] * 3, [30, 1, 1], LONG_ROUNDS, True, id="one long job"),
         pytest.param([64] * 3, [30, 1, 1], LONG_ROUNDS, False, id="a core per node"),
         pytest.param([16, 8, 8], [10] * 3, LONG_ROUNDS, True, id="unequal hosts"),

@@ -79,6 +79,11 @@ def test_four_jobs_are_split_over_three_equal_hosts():
     assert measurements.requests == ["time", "links"]
 
 
+def test_five_algorithms_are_split_over_three_hosts():
+    jobs = make_jobs([350, 350, 350, 60, 60], nodes=60, values=90_000)
+    assert choose(jobs, GivenMeasurements(make_hosts(3, 16))).is_split
+
+
 def test_five_algorithms_are_split_over_ten_hosts_although_the_timings_vary():
     measurements = GivenMeasurements(make_hosts(10, 16), slowdowns={"h2": 1.1, "h7": 1.3})
     assert choose(make_jobs([12, 12, 12, 2, 2], nodes=30), measurements).is_split
