@@ -1,6 +1,6 @@
 """Compare the emulated network with plain Linux sockets. This needs root, iproute2 and g++.
 
-    python -m tests.bench.sockets > docs/curves/validation.csv    # all cases, about 20 minutes
+    python -m tests.bench.sockets > docs/curves/validation.csv    # all cases, about 30 minutes
     python -m tests.bench.sockets Mosaic "wide area"              # only the cases with these names
     python -m tests.bench.sockets far --set fragments=4 --set "latency_ms=[25, 25]"
 
@@ -37,7 +37,7 @@ def run_on_sockets(schedule, scenario, wire_program):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("names", nargs="*", help="a network, a way of sending, or an algorithm")
-    parser.add_argument("--runs", type=int, default=3, help="the real runs of each case, which run at once")
+    parser.add_argument("--runs", type=int, default=3, help="the real runs of each case")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=JSON", help="a field of Scenario")
     options = parser.parse_args()
     changes = {key: json.loads(value) for key, _, value in (each.partition("=") for each in options.set)}
@@ -50,7 +50,7 @@ def main():
             if not set(options.names) <= set(key):
                 continue
             scenario = replace(standard, **changes)
-            with multiprocessing.get_context("fork").Pool(options.runs, maxtasksperchild=1) as pool:
+            with multiprocessing.get_context("fork").Pool(1, maxtasksperchild=1) as pool:
                 work = [(schedule, scenario, wire_program)] * options.runs
                 real, late_ms = zip(*pool.starmap(run_on_sockets, work, chunksize=1), strict=True)
             emulated = [schedule(scenario).play(EmulatedNetwork(scenario, tcp=tcp)) for tcp in (True, False)]

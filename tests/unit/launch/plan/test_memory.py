@@ -123,7 +123,7 @@ def test_a_host_without_a_gpu_trains_an_auto_job_on_all_cores() -> None:
 
 
 def test_job_is_split_if_its_estimate_exceeds_the_memory_of_one_host() -> None:
-    jobs = [make_job("dpsgd", nodes=100)] * 2
+    jobs = [make_job("dpsgd", nodes=100)] * 4
     hosts = Hosts(hosts=(Host(name="a"), Host(name="b")), source="hosts.toml")
     needed = estimate_memory(jobs[0], 100, inline=False, spawned=False).total
     ample = {name: {"cores": 1, "memory_available": needed} for name in "ab"}

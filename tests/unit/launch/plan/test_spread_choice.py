@@ -119,7 +119,7 @@ def test_large_models_with_short_rounds_stay_whole():
     assert measurements.requests == ["time"]
 
 
-@pytest.mark.parametrize(("bits_per_s", "is_split"), [(1e10, True), (1e9, True), (1e8, False)])
+@pytest.mark.parametrize(("bits_per_s", "is_split"), [(1e10, True), (1e9, True), (5e7, False)])
 def test_the_cores_of_a_host_share_its_link(bits_per_s, is_split):
     """A round takes 4 s on one host. Split, it takes 1 s, and each host sends about 16 * 3 * 0.8 MB."""
     measurements = GivenMeasurements(make_hosts(4, 16), links=LinkReport((), bits_per_s))
