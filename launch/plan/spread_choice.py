@@ -120,26 +120,24 @@ def _check_gain(
     def keep_whole(reason: str) -> SpreadChoice:
         return SpreadChoice(eligible, reason, slow_hosts=slow)
 
-    if slow and estimate_speedup(jobs, hosts, facts, eligible, slow_hosts=slow) < MIN_SPEEDUP:
-        slowest = min(slow, key=slow.__getitem__)
-        return keep_whole(
-            f"split jobs would wait for {slowest}, which is {1 / slow[slowest]:.1f} times slower"
-        )
     arms = {job.arm.name: job for job in jobs}
     sent = {name: _estimate_sent_bytes(job, hosts, facts) for name, job in arms.items()}
 
-    def estimate(link_bps: float) -> float:
+    def estimate(link_bps: float, slow_hosts: Mapping[str, float]) -> float:
         costs = {name: _estimate_cost(job, sent[name], link_bps, work_per_s) for name, job in arms.items()}
-        return estimate_speedup(jobs, hosts, facts, eligible, slow_hosts=slow, costs=costs)
+        return estimate_speedup(jobs, hosts, facts, eligible, slow_hosts=slow_hosts, costs=costs)
 
     total_bytes = sum(sum(sent[job.arm.name]) * job.footprint.rounds for job in jobs)
     amount = f"about {format_bytes(total_bytes)}" if total_bytes else "their models"
-    if estimate(inf) < MIN_SPEEDUP:
+    if estimate(inf, {}) < MIN_SPEEDUP:
         return keep_whole(f"sending {amount} between the hosts would cost more than splitting saves")
+    if estimate(inf, slow) < MIN_SPEEDUP:
+        name = min(slow, key=slow.__getitem__)
+        return keep_whole(f"split jobs would wait for {name}, which is {1 / slow[name]:.1f} times slower")
     links = measurements.test_links(required=False)
     if links.problems:
         return keep_whole(links.problems[0])
-    if (speedup := estimate(links.bits_per_s)) < MIN_SPEEDUP:
+    if (speedup := estimate(links.bits_per_s, slow)) < MIN_SPEEDUP:
         return keep_whole(f"split jobs would send {amount} over links of {links.bits_per_s / 1e6:.0f} Mbit/s")
     return SpreadChoice(eligible, f"that should be {speedup:.1f} times as fast as whole jobs", is_split=True)
 

@@ -6,6 +6,7 @@ import signal
 import sys
 import time
 from dataclasses import replace
+from math import ceil
 from statistics import median
 
 import numpy as np
@@ -23,9 +24,8 @@ from decentral.system import CAN_FORK_AFTER_TORCH
 from decentral.training.interfaces import LoadedTask
 from decentral.transport.channels import Channel
 
-_MIN_CALL_S = 0.05
-"""The shortest call that is timed, unless a whole round is shorter."""
-_CALLS = 3
+_MIN_TIMED_S = 0.05
+_TIMINGS = 3
 
 
 def measure_sample_s(training: TrainingSpec, loaded: LoadedTask) -> float:
@@ -72,13 +72,14 @@ def _time_steps(training: TrainingSpec, loaded: LoadedTask) -> float:
     learner.x[:] = loaded.initial(0)
     rng = Seeds(0).rng("warm-up")
 
-    def time_call_s(steps: int) -> float:
+    def time_step_s(steps: int) -> float:
         start_s = time.perf_counter()
-        learner.train(steps, rng)
-        return time.perf_counter() - start_s
+        calls = 0
+        while (elapsed_s := time.perf_counter() - start_s) < _MIN_TIMED_S or not calls:
+            learner.train(steps, rng)
+            calls += 1
+        return elapsed_s / (calls * steps)
 
-    time_call_s(1)  # The first step may compile the model.
-    steps = 1
-    while steps < round_steps and time_call_s(steps) < _MIN_CALL_S:
-        steps = min(2 * steps, round_steps)
-    return median(time_call_s(steps) for _ in range(_CALLS)) / (steps * batch)
+    learner.train(1, rng)  # The first step may compile the model.
+    steps_per_call = min(round_steps, ceil(_MIN_TIMED_S / time_step_s(1)))
+    return median(time_step_s(steps_per_call) for _ in range(_TIMINGS)) / batch

@@ -123,9 +123,8 @@ def compare_learning(folder: Path, seeds: str) -> None:
     with ExitStack() as stack, high_priority():
         lab = stack.enter_context(Lab(NODES))
         for i, mbps in enumerate(UPLINKS_MBPS, start=1):
-            lab.exec(i, "sysctl", "-w", "net.ipv4.tcp_congestion_control=cubic")
-            # The lab acknowledges every packet to speed up ssh, which Linux does not do by default.
-            lab.exec(i, "ip", "route", "change", f"{lab.network.prefix}.0/24", "dev", "eth0")
+            # Use Linux's defaults. The lab's own route acknowledges every packet, to speed up ssh.
+            lab.exec(i, "ip", "route", "change", f"{lab.network.prefix}.0/24", "dev", "eth0", "congctl", "cubic")
             lab.shape_traffic(i, mbps)
         options = (
             "--seeds",

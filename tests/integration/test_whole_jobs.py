@@ -181,7 +181,7 @@ def test_selection_of_hosts_eligible_for_whole_jobs(tmp_path: Path) -> None:
         "h3",
     ]
     low_memory = {name: {"memory_available": 1 << 20} for name in ("h1", "h2")}
-    assert find_eligible_hosts(runs, hosts, low_memory, "auto", inline=False) == []
+    assert find_eligible_hosts(runs, hosts, low_memory, "auto", inline=False) == ["h3"]
     assert find_eligible_hosts(runs, hosts, low_memory, "runs", inline=False) == ["h3"]
     assert find_eligible_hosts(runs[:1], hosts, {}, "auto", inline=False) == []
     assert find_eligible_hosts(runs[:2], hosts, {}, "runs", inline=False) == all_hosts

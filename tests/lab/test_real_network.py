@@ -19,6 +19,30 @@ from tests.support.lab_faults import inject_fault, kill_node
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 REAL = ("--set", "network=real")
+FLOODING = """
+name = "flooding"
+nodes = 3
+data = { name = "quadratic", d = 50000 }
+train = { mode = "none", lr = 0.1, batch = 1, local_steps = 1 }
+compute.time_per_round = 0.5
+run = { max_rounds = 6, save_models = false }
+algorithm = { name = "divshare", recipients = 2 }
+fragments.count = 20
+"""
+"""In each round, a node enqueues 40 fragments of 10 kB."""
+
+
+def test_a_flush_drops_the_fragments_that_the_link_could_not_send(lab3: Lab, tmp_path: Path) -> None:
+    """At 2 Mbit/s, at most 75 of the 240 fragments can leave. None may hide in a socket's buffer."""
+    for i in (1, 2, 3):
+        lab3.shape_traffic(i, 2.0)
+    with Run(tmp_path / "run", FLOODING, "--hosts", write_hosts(lab3, tmp_path / "hosts.toml"), *REAL) as run:
+        assert run.wait_for_exit(300) == 0, run.output
+        ends = [lines[-1] for lines in run.node_events("*").values()]
+    assert len(ends) == 3
+    for end in ends:
+        assert 6 < end["sent"] <= 25 * end["time_s"] + 4
+        assert end["sent"] + end["dropped"] >= 239
 
 
 @pytest.mark.exhaustive
