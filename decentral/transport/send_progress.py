@@ -132,7 +132,8 @@ class SendProgress:
                     continue
                 with socket.socket(fileno=os.dup(int(name))) as tcp:
                     if tcp.family == family and tcp.getpeername()[:2] == peer and _is_open(tcp):
-                        self._connections[receiver] = _Connection(tcp.dup())
+                        # ``tcp.dup()`` would make ZeroMQ's socket blocking.
+                        self._connections[receiver] = _Connection(socket.socket(fileno=tcp.detach()))
                         return self._connections[receiver]
         return None
 

@@ -42,7 +42,7 @@ nodes = {NODES}
 data = {{ name = "truth_model:TASK", partition = {{ name = "dirichlet", alpha = 0.1 }} }}
 train = {{ lr = 0.1, batch = 8, local_steps = 16 }}
 compute = {{ time_per_round = 0.7 }}
-run = {{ time_limit_s = 35.0, test_after = 1, save_models = false }}
+run = {{ time_limit_s = 35.0, test_after = 3, save_models = false }}
 [[arm]]
 name = "DivShare"
 algorithm = {{ name = "divshare", recipients = 4 }}
@@ -58,11 +58,13 @@ algorithm = {{ name = "adpsgd", exchanges = 2 }}
 name = "Mosaic"
 algorithm = "mosaic"
 topology = {{ name = "regular", degree = 2, dynamic = true }}
+run.test_after = 1
 fragments.count = 10
 [[arm]]
 name = "EL"
 algorithm = "epidemic"
 topology = {{ name = "regular", degree = 2, dynamic = true }}
+run.test_after = 1
 """
 MODEL = """
 from sklearn.datasets import load_digits

@@ -45,3 +45,11 @@ def test_every_algorithm_runs_and_accounts_for_its_messages(
             make_algorithm_arm(name, run={"max_rounds": 6, "test_after": 3}), tmp_path / "emulated"
         )
         assert result.models.tobytes() == emulated.models.tobytes()
+
+
+def test_nodes_exchange_models_that_exceed_the_socket_buffers(two: ClusterExecutor, tmp_path: Path) -> None:
+    data = {"name": "quadratic", "settings": {"d": 4_000_000}, "partition": {"name": "iid"}}
+    tables = {"nodes": 4, "data": data, "train": {"mode": "none"}, "run": {"max_rounds": 2}}
+    result = run(make_algorithm_arm("dpsgd", round_s=0.002, network=REAL, **tables), tmp_path, executor=two)
+    assert result.column("end", "reason") == [["done"]] * 4
+    assert result.column("end", "aggregated") == [[6]] * 4

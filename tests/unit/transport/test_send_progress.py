@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from contextlib import closing, suppress
 
@@ -54,6 +55,14 @@ def test_a_message_in_the_socket_buffer_has_not_left(connection):
     assert poller.poll(30_000)
     assert progress.take_sent() == [(RECEIVER, 7)]
     assert poller.poll(0) == []
+
+
+def test_a_watched_socket_stays_nonblocking(connection):
+    """Otherwise, two nodes that send large messages to each other would both stop reading."""
+    sender, _, progress, _ = connection
+    sender.setblocking(False)
+    progress.watch(RECEIVER, 7, 100)
+    assert not os.get_blocking(sender.fileno())
 
 
 def test_a_broken_connection_holds_no_message(connection):
