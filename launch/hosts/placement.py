@@ -126,7 +126,7 @@ def place_by_facts(
     other jobs, because hosts may round differently.
     """
     if turn is None:
-        turn = job.seed - 1
+        turn = (job.seed - 1) * max(1, job.arm.nodes % len(hosts.hosts))
     detected = _get_detected_cores(facts)
     cores = fill_unknown_cores(usable_cores(hosts.hosts, detected))
     speeds = estimate_speeds(job, hosts, facts)

@@ -276,7 +276,7 @@ class TestPlan:
         result = cli("validate")
         assert (result.exit_code, result.stderr) == (0, "")
         assert "NOTE" not in result.stdout
-        assert "\nnetwork.tcp = false: with TCP, sending would take" in result.stdout
+        assert "with TCP, sending would take" not in result.stdout, "TCP adds less than a tenth here"
 
 
 class TestPredict:

@@ -207,7 +207,13 @@ def test_jobs_that_mostly_train_wait_for_a_free_host(fleet: Fleet) -> None:
 
 def test_small_split_jobs_start_on_different_hosts(fleet: Fleet) -> None:
     fleet.start(*(Host(name=name) for name in "abcdef"))
-    assert {name for _ in range(3) for name in fleet.start_job()} == set("abcdef")
+    assert {name for seed in (1, 2, 3) for name in fleet.start_job(seed=seed)} == set("abcdef")
+
+
+def test_the_hosts_of_a_split_job_do_not_depend_on_the_other_jobs(fleet: Fleet) -> None:
+    """Otherwise its results would change on hosts that round differently."""
+    fleet.start(*(Host(name=name) for name in "abcdef"))
+    assert fleet.start_job() == fleet.start_job()
 
 
 def test_each_host_learns_its_limits(fleet: Fleet) -> None:

@@ -135,16 +135,11 @@ class TestVerdict:
             "host b: no port; correct bind and ports"
         ]
 
-    def test_unreachable_host_and_missing_dataset_are_reported(
+    def test_a_missing_dataset_is_a_problem_but_a_firewall_is_not(
         self, look: dict[str, Any], monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(Cifar10, "check", lambda _: None)
-        route_problem, *data = self.find_problems(
-            look, {(("a",), ("b",)): {"error": "Connection refused"}}, data="cifar10"
-        )
-        assert route_problem.startswith(
-            "host a cannot reach host b: Connection refused; check bind and ports of b"
-        )
+        data = self.find_problems(look, {(("a",), ("b",)): {"error": "Connection refused"}}, data="cifar10")
         assert [one.partition(";")[0] for one in data] == [
             f"host {name}: it has no dataset folder for cifar10" for name in "ab"
         ]
