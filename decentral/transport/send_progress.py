@@ -28,18 +28,22 @@ _WRITE_WAIT_MS = 1
 
 @dataclass
 class _Connection:
-    """A duplicate of one of ZeroMQ's sockets, and the bytes that it has sent once its message has left."""
+    """A duplicate of ZeroMQ's socket ``original``. Its message has left when it has sent ``target_bytes``."""
 
     tcp: socket.socket
+    original: int
     target_bytes: int = 0
 
     def read_counters(self) -> tuple[bool, int, int]:
-        """Return whether the connection is open, the bytes that it has sent, and those that wait."""
+        """Return whether ZeroMQ still uses the connection, its sent bytes, and its waiting bytes."""
         info = self.tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         if len(info) < _TCP_INFO.size:
             raise RunFailed('network = "real" needs Linux 4.19 or newer on the hosts; use newer hosts')
         state, waiting_bytes, sent_bytes, resent_bytes = _TCP_INFO.unpack(info)
-        return state == _ESTABLISHED, sent_bytes - resent_bytes, waiting_bytes
+        is_open = False
+        with suppress(OSError):  # ZeroMQ may have closed its descriptor.
+            is_open = state == _ESTABLISHED and os.path.sameopenfile(self.original, self.tcp.fileno())
+        return is_open, sent_bytes - resent_bytes, waiting_bytes
 
 
 class SendProgress:
@@ -97,7 +101,7 @@ class SendProgress:
                 return False
             connection.target_bytes = self._sending[receiver][1]  # The connection is new.
         is_open, sent_bytes, waiting_bytes = connection.read_counters()
-        if not is_open:  # ZeroMQ has lost the message, and opens a new connection for the next one.
+        if not is_open:  # ZeroMQ opens a new connection when it needs one.
             self._close_connection(receiver)
             return True
         is_written = sent_bytes + waiting_bytes >= connection.target_bytes
@@ -130,13 +134,12 @@ class SendProgress:
             with suppress(OSError):
                 if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                     continue
+                # The method ``dup`` of a socket would make ZeroMQ's socket blocking.
                 with socket.socket(fileno=os.dup(int(name))) as tcp:
-                    if tcp.family == family and tcp.getpeername()[:2] == peer and _is_open(tcp):
-                        # ``tcp.dup()`` would make ZeroMQ's socket blocking.
-                        self._connections[receiver] = _Connection(socket.socket(fileno=tcp.detach()))
+                    is_peer = tcp.family == family and tcp.getpeername()[:2] == peer
+                    if is_peer and _Connection(tcp, int(name)).read_counters()[0]:
+                        self._connections[receiver] = _Connection(
+                            socket.socket(fileno=tcp.detach()), int(name)
+                        )
                         return self._connections[receiver]
         return None
-
-
-def _is_open(tcp: socket.socket) -> bool:
-    return _Connection(tcp).read_counters()[0]

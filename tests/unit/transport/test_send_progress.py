@@ -65,6 +65,13 @@ def test_a_watched_socket_stays_nonblocking(connection):
     assert not os.get_blocking(sender.fileno())
 
 
+def test_a_socket_that_zeromq_has_closed_holds_no_message(connection):
+    sender, _, progress, _ = connection
+    progress.watch(RECEIVER, 7, 100)
+    sender.close()
+    assert progress.take_sent() == [(RECEIVER, 7)]
+
+
 def test_a_broken_connection_holds_no_message(connection):
     sender, receiver, progress, _ = connection
     progress.watch(RECEIVER, 7, 100_000)
