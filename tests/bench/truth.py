@@ -126,7 +126,9 @@ def compare_learning(folder: Path, seeds: str) -> None:
         lab = stack.enter_context(Lab(NODES))
         for i, mbps in enumerate(UPLINKS_MBPS, start=1):
             # Use Linux's defaults. The lab's own route acknowledges every packet, to speed up ssh.
-            lab.exec(i, "ip", "route", "change", f"{lab.network.prefix}.0/24", "dev", "eth0", "congctl", "cubic")
+            lab.exec(
+                i, "ip", "route", "change", f"{lab.network.prefix}.0/24", "dev", "eth0", "congctl", "cubic"
+            )
             lab.shape_traffic(i, mbps)
         options = (
             "--seeds",

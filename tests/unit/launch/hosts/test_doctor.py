@@ -107,6 +107,7 @@ class TestVerdict:
         look: dict[str, Any],
         routes: dict[Route, dict[str, str]] | None = None,
         data: str = "digits",
+        memory_bytes: int = 8 << 30,
         **changed: Any,
     ) -> list[str]:
         listen_defaults = {
@@ -118,7 +119,7 @@ class TestVerdict:
         }
         reports = {}
         for name, extra in (("a", {}), ("b", changed)):
-            probe_result = {**look, "data": {}, "memory_available": 8 << 30, **extra}
+            probe_result = {**look, "data": {}, "memory_available": memory_bytes, **extra}
             listen_result = listen_defaults | {key: extra[key] for key in listen_defaults if key in extra}
             plan = plan_host(SSH, Host(name=name), probe_result, SOFTWARE)
             reports[name] = HostReport(probe_result | listen_result, plan)
@@ -129,7 +130,8 @@ class TestVerdict:
     @pytest.mark.slow
     def test_problems_name_their_host(self, look: dict[str, Any]) -> None:
         assert self.find_problems(look) == []
-        (memory, *_) = self.find_problems(look, memory_available=1 << 20)
+        assert self.find_problems(look, memory_available=1 << 20) == [], "the jobs can stay on the host a"
+        (*_, memory) = self.find_problems(look, memory_bytes=1 << 20)
         assert re.match("host b: .* of memory, but only 1.05 MB are free", memory)
         assert self.find_problems(look, port=None, why="no port") == [
             "host b: no port; correct bind and ports"
