@@ -113,7 +113,7 @@ class LocalLinks(Links):
         node: The ID of the node.
         send: Starts the real transfer of a message.
         traced_ns: The time up to which transfers are recorded for the timeline figure.
-        weigh: Returns the size in bytes with which a message is counted.
+        count_bytes: Returns the size in bytes with which a message is counted.
     """
 
     def __init__(
@@ -122,10 +122,10 @@ class LocalLinks(Links):
         node: int,
         send: Send,
         traced_ns: int = 0,
-        weigh: Callable[[Message], int] = attrgetter("nbytes"),
+        count_bytes: Callable[[Message], int] = attrgetter("nbytes"),
     ) -> None:
         super().__init__(model, traced_ns)
-        self._weigh = weigh
+        self._count_bytes = count_bytes
         self._received = Ledger(model.n)
         self._node = node
         self._flows = _SocketFlows(lambda flow: send(flow.item, self._payloads.pop(flow.item.sequence)))
@@ -152,7 +152,9 @@ class LocalLinks(Links):
     def on_message(self, now_ns: int, message: Message) -> None:
         """Schedule the arrival of a message that has been received from another node."""
         role, tag = message.label
-        item = MessageInfo(self._node, self._weigh(message), message.sequence, tag, message.fragment, role)
+        item = MessageInfo(
+            self._node, self._count_bytes(message), message.sequence, tag, message.fragment, role
+        )
         self._events.append((now_ns, partial(self._arrive, message.sender, item)))
 
     def on_receipt(self, now_ns: int, receiver: int, sequence: int) -> None:

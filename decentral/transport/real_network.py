@@ -62,7 +62,7 @@ class RealNetworkClient(ZmqClient):
         host: the name of this host.
         traced_ns: transfers that start before this time are recorded.
         limits: the job's time limits, as keyword arguments for ``NodeTimekeeper``.
-        weigh: returns the size in bytes with which a message is counted.
+        count_bytes: returns the size in bytes with which a message is counted.
         options: the arguments of ``ZmqClient``.
     """
 
@@ -73,13 +73,13 @@ class RealNetworkClient(ZmqClient):
         host: str,
         traced_ns: int,
         limits: dict[str, int],
-        weigh: Callable[[Message], int] = attrgetter("nbytes"),
+        count_bytes: Callable[[Message], int] = attrgetter("nbytes"),
         **options: Any,
     ) -> None:
         super().__init__(**options)
         self._host = host
         self._clock = WallClock()
-        self._links = LocalLinks(network, self._node, self._send, traced_ns, weigh)
+        self._links = LocalLinks(network, self._node, self._send, traced_ns, count_bytes)
         self._waits_for_receipts = network.legacy_sending
         self._transport.separates_receipts = network.legacy_sending
         self._progress = SendProgress(self._poller, self._transport.get_remote_address)

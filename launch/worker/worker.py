@@ -344,7 +344,7 @@ class WorkerProcess:
                 host=self.host,
                 traced_ns=traced_ns,
                 limits=limits,
-                weigh=self.workload.payload_bytes,
+                count_bytes=self.workload.payload_bytes,
             )
         is_emulated = self.workload.run.clock == "virtual"
         # The observer ends with the evaluated nodes, so time must never pause for the models of other nodes.
