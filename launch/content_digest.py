@@ -15,6 +15,7 @@ import dis
 import gc
 import hashlib
 import io
+import os
 import sys
 import threading
 import warnings
@@ -51,12 +52,15 @@ class UnreadableError(Exception):
     """An object's contents cannot be read for hashing. The message says which object."""
 
 
-def content_digest(objects: Mapping[str, object], aliases: Mapping[str, str] | None = None) -> str:
+def content_digest(
+    objects: Mapping[str, object], aliases: Mapping[str, str] | None = None, *, ignores_paths: bool = False
+) -> str:
     """Return a digest of the contents of ``objects`` that is the same in every process.
 
     Args:
         objects: the objects to hash, each under a name that is used in error messages.
         aliases: replacements for strings and paths. For example, a file's checksum can replace its path.
+        ignores_paths: whether all absolute paths count as equal.
 
     Raises:
         UnreadableError: the contents of an object, such as an open database, cannot be read.
@@ -73,7 +77,8 @@ def content_digest(objects: Mapping[str, object], aliases: Mapping[str, str] | N
             for value in values:
                 kind = type(value)  # a proxy may misreport its __class__, so isinstance is avoided
                 if kind is str or issubclass(kind, PurePath):
-                    digest.update(ascii(aliases.get(str(value), str(value))).encode())
+                    text = "/" if ignores_paths and os.path.isabs(value) else str(value)
+                    digest.update(ascii(aliases.get(text, text)).encode())
                 elif value is None or kind in (bool, float, complex):
                     digest.update(b"%a," % (value,))
                 elif kind is int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import product
@@ -16,23 +16,28 @@ from decentral.errors import (
     ConfigError,
 )
 from decentral.files.event_log import read_json
-from decentral.files.old_settings import mark_legacy_sending
-from decentral.launch.experiment.schema import Experiment
+from decentral.files.old_settings import has_custom_algorithm, mark_legacy_sending
+from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.watch import RunStatus, read_status
+from decentral.launch.reuse import digest_script_objects
+from decentral.launch.run_folder.code_copies import UserCode
 from decentral.launch.run_folder.experiment_file import read_original_text
 from decentral.launch.run_folder.folder import RunFolder
 from decentral.launch.run_folder.input_files import (
     use_input_copies,
 )
-from decentral.launch.run_folder.manifest import get_code_versions
+from decentral.launch.run_folder.manifest import find_resume_obstacle, get_code_versions
 from decentral.launch.run_options import RunOptions
+from decentral.launch.user_code.pinned_sources import use_arguments
 from decentral.launch.user_code.run_code import RunCode, use_run_code
+from decentral.launch.user_code.script_code import ADVICE
 from decentral.launch.user_code.user_modules import (
     find_changed_modules,
     find_user_modules,
     make_recorded_importable,
 )
+from decentral.notes import Note
 
 UNTUNED = "files/untuned.json"
 """The file in the folder of a tuning that has the settings of the whole experiment, like resolved.json."""
@@ -66,6 +71,7 @@ def load_experiment(folder: RunFolder, name: str = "resolved.json") -> Experimen
             # Older runs (commit 4ed473b) lack this key and never compiled.
             arm["train"].setdefault("compile", False)
             mark_legacy_sending(arm)
+            arm["run"].setdefault("legacy_models", has_custom_algorithm(arm))
             data = arm["data"]
             if data:  # Up to commit b7fd7f77, some names in files and tasks had another meaning.
                 data.setdefault("legacy_inputs", True)
@@ -99,8 +105,34 @@ def restore_run(
     manifest = read_json(run / "manifest.json")
     shared = None if options.hosts is None else run.parent
     current = options.current_code
-    with use_run_code(run, manifest, experiment.arms, display.show, current=current, shared=shared) as code:
+    if (obstacle := find_resume_obstacle(run)) is not None:
+        raise ConfigError(f"{run} cannot be resumed: {obstacle}")
+    with (
+        use_arguments(read_arguments(run)),
+        use_run_code(run, manifest, experiment.arms, display.show, current=current, shared=shared) as code,
+    ):
         yield use_input_copies(experiment, manifest.get("files"), RunFolder(run)), code
+
+
+def read_arguments(run: Path) -> list[str]:
+    """Return the command-line arguments that the user's modules have seen in the run folder ``run``."""
+    return [*map(str, (read_json(run / "manifest.json").get("code") or {}).get("arguments", ()))]
+
+
+def check_script(code: UserCode | None, arms: Sequence[Arm], display: Progress) -> None:
+    """Raise ``ConfigError`` if the extract of a run's script has not restored the classes of ``arms``."""
+    if code is None or code.script is None:
+        return
+    for key, digest in digest_script_objects(arms, code).items():
+        name = key.split()[0]
+        if key not in code.digests:
+            cause = "the run started with other versions"
+            display.show(Note.warning(f"{name} may lack values that {code.script} had set, because {cause}"))
+        elif digest != code.digests[key]:
+            raise ConfigError(
+                f"the run cannot be resumed or repeated, because {name} uses a value that differs from the "
+                f"one that {code.script} had set; {ADVICE}"
+            )
 
 
 def list_resume_warnings(

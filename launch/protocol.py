@@ -193,6 +193,7 @@ class InitHost(NamedTuple):
         cores: the most cores that the run may use on the host, or None for all.
         memory_bytes: the most memory that the run may plan to use on the host, or None for all free memory.
         sources: the pinned sources of the user's modules (see ``pinned_sources``).
+        argv: the launcher's ``sys.argv``, which these modules may read, as bytes of the file system.
     """
 
     name: str
@@ -209,6 +210,7 @@ class InitHost(NamedTuple):
     cores: int | None = None
     memory_bytes: int | None = None
     sources: Mapping[str, tuple[str, bytes]] = {}
+    argv: Sequence[bytes] = ()
 
 
 class LoadData(NamedTuple):

@@ -50,10 +50,11 @@ class FinishedRun(Results):
         """
         import numpy as np
 
-        from decentral.launch.earlier_run import reload_experiment
+        from decentral.launch.earlier_run import read_arguments, reload_experiment
         from decentral.launch.plan.compose import compose_job
         from decentral.launch.trainers.sample_selection import partition_samples
         from decentral.launch.user_code.imports import isolate_imports
+        from decentral.launch.user_code.pinned_sources import use_arguments
         from decentral.training.task_operations import operations_of
 
         models = self.models(arm, seed)
@@ -63,7 +64,7 @@ class FinishedRun(Results):
             )
         job = next(job for job in self.logs.jobs if (job.arm, job.seed) == (arm, seed))
         folder, stored_name = job.origin or (self.folder, arm)
-        with isolate_imports(), skip_breakpoints():
+        with isolate_imports(), skip_breakpoints(), use_arguments(read_arguments(folder)):
             experiment, changes = reload_experiment(folder)
             for change in changes:
                 warnings.warn(f"{change}: the module may differ from the one that was trained", stacklevel=2)
@@ -214,9 +215,14 @@ def run(
 
 def _add_next_steps(error: DecentralError, folder: Path, resume_options: Sequence[str]) -> None:
     """Add notes to ``error`` that say how to read and how to resume the unfinished run in ``folder``."""
+    from decentral.launch.run_folder.manifest import find_resume_obstacle
+
     command = format_command(["decentral", "resume", str(folder), *resume_options])
     error.add_note(f"decentral.read({str(folder)!r}) returns the results so far")
-    error.add_note(f"{command} continues the run from a terminal")
+    if (obstacle := find_resume_obstacle(folder)) is None:
+        error.add_note(f"{command} continues the run from a terminal")
+    else:
+        error.add_note(f"the run cannot be resumed: {obstacle}")
 
 
 def _forget_task_inspections() -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from decentral.files.integrity import find_damage
 from decentral.launch.earlier_run import (
     UNTUNED,
+    check_script,
     list_resume_warnings,
     load_experiment,
     raise_if_running,
@@ -159,6 +160,7 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
         check_same_data([job for job in all_jobs if job.arm.data.name in tasks], entries, display)
 
         arms = (load_experiment(folder, UNTUNED) if (folder.path / UNTUNED).exists() else experiment).arms
+        check_script(code and code.stored, restored.arms, display)
         with pin_sources(Inventory(arms).modules), open_session(specs, options, display) as session:
             jobs = [job for job in all_jobs if (job.arm.name, job.seed) in unfinished]
             jobs = [

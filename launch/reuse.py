@@ -19,20 +19,22 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from decentral import __version__
 from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage, lacks_models, sync_job
-from decentral.files.old_settings import depends_on_sending_rule
+from decentral.files.old_settings import depends_on_sending_rule, has_custom_algorithm
 from decentral.installed import LACKS_LINKS, PACKAGE, recorded_files
 from decentral.launch.content_digest import UnreadableError, content_digest
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.software import list_agent_files
+from decentral.launch.run_folder.code_copies import UserCode
 from decentral.launch.run_folder.folder import CHECKPOINTS, LOCK_FILE, TUNING
 from decentral.launch.run_folder.input_files import read_input_files, replace_arm_paths
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest
 from decentral.launch.user_code.imports import parse_imports
 from decentral.launch.user_code.late_files import find_changed_file, read_late_files
-from decentral.launch.user_code.needed_code import Inventory, find_strings
+from decentral.launch.user_code.needed_code import Inventory, find_package_versions, find_strings
 from decentral.launch.user_code.user_modules import Module, list_module_files, locate_module, named_modules
 from decentral.notes import Note
 from decentral.probe import hash_files, software_versions
@@ -46,6 +48,8 @@ _IGNORED_SETTINGS: dict[str, Any] = {
     "train": {"together"},
 }
 """Settings that do not affect a job's results and are therefore left out of its identity."""
+_SAMPLES = ("train", "test", "train_unaugmented", "owners")
+"""The arguments of ``decentral.task`` that hold data."""
 _HASHED_PER_MODULE = ("decentral.nodes", "decentral.topologies")
 """Packages of which only the modules that an arm uses enter its identity. All other decentral code does."""
 _DIFFERENCES = (
@@ -163,6 +167,8 @@ def _hash_settings(job: Job, digests: dict[object, str]) -> str:
         del table["data"]["legacy_inputs"]
     if arm.run.legacy_sending == depends_on_sending_rule(table["network"]):  # as in an earlier release
         del table["run"]["legacy_sending"]
+    if arm.run.legacy_models == has_custom_algorithm(table):
+        del table["run"]["legacy_models"]
     training = job.spec.training
     task = arm.data.name, repr(training.task)  # tasks of two modules can have the same repr
     if task not in digests:
@@ -190,6 +196,26 @@ def _custom_objects(arm: Arm) -> dict[str, object]:
         if registry.custom_module_name(name) == "__main__":
             objects[name] = getattr(sys.modules["__main__"], name.partition(":")[2])
     return dict(sorted(objects.items()))
+
+
+def digest_script_objects(arms: Sequence[Arm], code: UserCode) -> dict[str, str]:
+    """Return a digest of each class of ``arms`` that a script defines, with the values that the class uses.
+
+    Each key names the class and the installed versions, on which the digest depends. A task's samples are
+    left out, because each job has a fingerprint of them.
+    """
+    versions = _hash([__version__, software_versions(), find_package_versions(code.packages)])
+    tasks = getattr(sys.modules.get("decentral.tasks.custom.task"), "task_arguments", {})
+    objects = {name: value for arm in arms for name, value in _custom_objects(arm).items() if ":" in name}
+    digests = {}
+    for name, value in objects.items():
+        parts = {**tasks[value], **dict.fromkeys(_SAMPLES)} if value in tasks else {name: value}
+        try:
+            digest = content_digest(parts, ignores_paths=True)
+        except UnreadableError:
+            digest = "unreadable"
+        digests[f"{name.partition(':')[2]} {versions}"] = digest
+    return digests
 
 
 def hash_code(arm: Arm) -> str:

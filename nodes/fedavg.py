@@ -95,9 +95,11 @@ class FedAvg(ServerLink):
 
     def update_server(self, server: Node, received: list[Message], kept: SimpleNamespace) -> None:
         """Replace the global model with the aggregate of the ``received`` models, at least one."""
+        server.update(self._choose_mixer(received), received, server.fragments())
+
+    def _choose_mixer(self, received: list[Message]) -> Mixer:
         total = sum(message.age for message in received)
-        mean = weighted({message.sender: message.age / total for message in received})
-        server.update(self.mix or mean, received, server.fragments())
+        return self.mix or weighted({message.sender: message.age / total for message in received})
 
     def run(self, node: Node) -> None:
         """Run FedAvg on one node (ClientUpdate in Algorithm 1): train, upload, and adopt the global model."""
@@ -149,6 +151,8 @@ class FedAvg(ServerLink):
     def _end_round(self, server: Node, received: list[Message], kept: SimpleNamespace) -> None:
         if received:
             self.update_server(server, received, kept)
+            if self._keeps_loops and type(self).update_server is not FedAvg.update_server:
+                server.average_statistics(self._choose_mixer(received), received)
         else:  # The model stays the same, and counts as the result of this round.
             server.update(adopt, [], server.fragments())
 

@@ -21,7 +21,7 @@ from decentral.results.arm_conditions import Conditions
 from decentral.results.run_data import Job, StoredRun
 
 _IGNORED_KEYS = (
-    *("name", "checkpoint.", "data.legacy_inputs", "train.together", "run.save_models"),
+    *("name", "checkpoint.", "data.legacy_inputs", "run.legacy_models", "train.together", "run.save_models"),
     *("run.liveness_timeout_s", "run.on_node_failure", "run.outage_timeout_s", "run.failure_deadline_s"),
 )
 """The prefixes of the settings that do not distinguish two arms."""

@@ -8,6 +8,7 @@ The detector does not see:
 
 * files, environment variables, the time, and other threads or processes;
 * state inside compiled functions, and in the global variables and classes of installed libraries;
+* changes to the results that ``lru_cache`` has stored;
 * random numbers that a library's code, such as a dropout layer, draws from the global generator of torch;
 * code before the loop that gives another result each time, such as ``np.random.default_rng()`` with no seed.
 """
@@ -289,8 +290,7 @@ class _Inspector:
         elif isinstance(value, type | ModuleType):
             self._add_namespace(name, value)
         elif cls is _LRU_CACHE:
-            if self._is_users(value.__module__):  # A cached result can be changed in place.
-                self._add(f"the cache of {value.__name__}", *gc.get_referents(value))
+            self._add(name, value.__wrapped__)
         else:
             self._add_content(name, value)
             self._add_attributes(name, value)
@@ -444,7 +444,7 @@ def _is_constant_class(cls: type) -> bool:
     if cls.__module__ == "typing":
         return not issubclass(cls, type)
     modules = ("decentral.fragments", "decentral.topology.", "decentral.topologies.")
-    return cls.__module__.startswith(modules) or cls.__name__ == "_lru_list_elem"
+    return cls.__module__.startswith(modules)
 
 
 def _has_compiled_state(cls: type) -> bool:

@@ -15,6 +15,11 @@ def depends_on_sending_rule(network: Mapping[str, Any]) -> bool:
     return bool(settings.get("tcp")) or name == "real" or order_matters or is_custom
 
 
+def has_custom_algorithm(arm: Mapping[str, Any]) -> bool:
+    """Return whether ``run.legacy_models`` may change a job of the stored ``arm``."""
+    return ":" in arm["algorithm"]["name"]
+
+
 def mark_legacy_sending(arm: dict[str, Any]) -> None:
     """Add ``run.legacy_sending`` to an arm of ``resolved.json`` from version 0.3.0 or earlier."""
     if "run" in arm:

@@ -173,6 +173,15 @@ class LiveModel(Stateful):
             fragments.scatter(mixed, self.x)
         self.statistics.repair_variances(self.x, before)
 
+    def aggregate_statistics(self, mix: Mixer, received: Sequence[Message]) -> None:
+        """Like ``aggregate`` for whole models, but change only the running statistics."""
+        parameters = slice(self.statistics.positions.stop, None)
+        kept = self.x[parameters].copy()
+        self.clear_cache()
+        self.aggregate(mix, received, whole_model(len(self.x)))
+        self.x[parameters] = kept
+        self.statistics.was_repaired = False  # No repaired value remains.
+
     def note_average(self, average: FloatArray) -> None:
         """Record ``average``, shape (d,), as the result of the latest averaging."""
         d = len(average)

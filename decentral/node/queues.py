@@ -120,7 +120,7 @@ class OutQueue:
         if self._copies_messages:
             distinct = {id(message.values): message for _, message in outgoing}
             copies = {key: message.copied(writable=False).values for key, message in distinct.items()}
-            outgoing = [(j, message._replace(values=copies[id(message.values)])) for j, message in outgoing]
+            outgoing = [(j, m._replace(values=copies[id(m.values)], age=int(m.age))) for j, m in outgoing]
         self._communicator.put(outgoing, role=role, queue=queue, at_ns=at_ns)
 
     def stagger(self, items: Iterable[Outgoing]) -> list[Outgoing]:

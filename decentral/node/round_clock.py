@@ -97,7 +97,7 @@ class RoundClock:
         is_last_round = self.round + 1 == self._schedule.max_rounds
         if is_last_round or self._timer.running or self._pace is not None or self._requests.serves_model:
             return 0
-        return self._steps_duration_ns(self.round + 1, 0, self._steps_done if steps is None else steps)
+        return self._steps_duration_ns(self.round + 1, 0, self._steps_done if steps is None else int(steps))
 
     def _steps_duration_ns(self, round_: int, done: int | Fraction, steps: int | Fraction) -> int:
         """Return the emulated duration of some consecutive local steps, in nanoseconds.

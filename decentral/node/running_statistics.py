@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import prod
 
 import numpy as np
@@ -43,6 +44,14 @@ class RunningStatistics:
     def copy(self, x: FloatArray) -> FloatArray:
         """Return a copy of the statistics of the model ``x``."""
         return x[self.positions].copy()
+
+    def lie_among(self, x: FloatArray, models: Sequence[FloatArray]) -> bool:
+        """Return whether each statistic of ``x`` is within the range of ``models``, as any average is."""
+        if not self.positions.stop:
+            return True
+        others = np.stack([model[self.positions] for model in models])
+        own = x[self.positions]
+        return np.allclose(own, np.clip(own, others.min(axis=0), others.max(axis=0)), rtol=1e-5, atol=1e-6)
 
     def clip_between(self, x: FloatArray, first: FloatArray, second: FloatArray) -> None:
         """Clip the statistics of ``x``, which has received two concurrent changes.

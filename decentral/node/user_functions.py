@@ -5,7 +5,6 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable, Mapping
 from fractions import Fraction
-from io import BytesIO
 from math import isfinite
 from numbers import Real
 from typing import TYPE_CHECKING, Any, Literal, cast
@@ -15,7 +14,7 @@ import numpy as np
 from decentral import FloatArray
 from decentral.errors import RunFailed
 from decentral.node.local_steps import Batch, Compute, check_vector
-from decentral.training.function_calls import FunctionCall, FunctionHost, Samples, TakesLoss
+from decentral.training.function_calls import FunctionCall, FunctionHost, Samples, TakesLoss, dump_call
 from decentral.training.interfaces import Learner
 from decentral.training.rng_state import derive_seed
 
@@ -131,28 +130,19 @@ class UserFunctions:
         return self._host
 
     def _dump(self, call: FunctionCall) -> bytes:
-        import cloudpickle  # imported late, as few algorithms need it
+        def reduce(value: object) -> object:
+            if value is self._node:
+                raise pickle.PicklingError("it uses the variable node")
+            return (Samples, ("own", value._samples, value._seed)) if isinstance(value, Batch) else None
 
-        node = self._node
-
-        class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-            def reducer_override(self, value: Any) -> Any:
-                if value is node:
-                    raise pickle.PicklingError("it uses the variable node")
-                if isinstance(value, Batch):
-                    return Samples, ("own", value._samples, value._seed)
-                return super().reducer_override(value)
-
-        buffer = BytesIO()
         try:
-            Pickler(buffer, pickle.HIGHEST_PROTOCOL).dump(tuple(call))
+            return dump_call(call, reduce)
         except (pickle.PicklingError, TypeError) as error:
             name = getattr(call.function, "__qualname__", type(call.function).__name__)
             raise RunFailed(
                 f"the function {name} cannot be sent to the process that holds the model ({error}); pass the "
                 "arrays and numbers that it needs as keyword arguments"
             ) from None
-        return buffer.getvalue()
 
 
 def _convert_cost(cost: object) -> Fraction:

@@ -4,8 +4,8 @@ The tensors that nodes exchange come first in the vector, followed by the tensor
 tensor's values are in torch's order, with one exception: tensors with four axes (convolution weights) are
 stored as (output channel, height, width, input channel). The module itself always sees torch's usual axes.
 
-This layout is the same on every node of every run, and checkpoints and saved models depend on it. An
-algorithm that needs torch's order of values can get it from ``state_dict_order``.
+Saved models always have this layout. In a job whose algorithm runs PyTorch functions, the nodes' vectors and
+checkpoints have torch's order of values without the exception. ``state_dict_order`` converts to that order.
 """
 
 # torch is imported lazily: the import takes a second, and validating an experiment does not need it.
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import lru_cache
+from functools import lru_cache, partial
 from math import prod
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
@@ -107,6 +107,7 @@ class FlatModel:
         device: the device on which the module computes.
         user_code: the user's code that runs with the module, such as the loss. If given, the Python variables
             of this code and of the module are watched, so that one node's changes cannot affect another node.
+        torch_order: whether the parameter vectors have torch's order of values, also for convolutions.
 
     Attributes:
         factory: the ``module_factory``.
@@ -127,9 +128,12 @@ class FlatModel:
         shapes: Shapes,
         device: str = "cpu",
         user_code: UserCode | None = None,
+        *,
+        torch_order: bool = False,
     ) -> None:
         import torch
 
+        self._torch_order = torch_order
         self.factory, self.shapes, self.device = module_factory, shapes, device
         self.samples = DeviceSamples(device)
         if device == "cpu" or user_code is None:
@@ -139,6 +143,8 @@ class FlatModel:
 
             self.module = build_on_gpu(lambda: build_module(module_factory), device)
         self.module.train()  # pretrained models come in evaluation mode
+        if torch_order and user_code is None:
+            _make_weights_contiguous(self.module)
         tensors, layers = get_checked_tensors(self.module, shapes), dict(self.module.named_modules())
         self._x = torch.from_numpy(aligned_zeros(size_of(shapes))).to(device)
         aliased: set[int] = set()
@@ -148,7 +154,7 @@ class FlatModel:
             groups = python_state.memory_groups(self.module)
             aliased = {id(each) for group in groups if len(group) > 1 for each in group}
         self._slots: list[_Slot] = []
-        for (name, _), flat in zip(shapes, tensor_views(self._x, shapes), strict=True):
+        for (name, _), flat in zip(shapes, self._view_tensors(), strict=True):
             tensor, layer = tensors[name], layers[name.rpartition(".")[0]]
             # A parameter shares the flat vector's memory if the module cannot tell the difference.
             same_layout = tensor.dtype == flat.dtype and tensor.stride() == flat.stride()
@@ -172,6 +178,10 @@ class FlatModel:
             self._caches, self._logs = set(user_code.caches), set(user_code.logs)
         self._own_view_count = _count_views(self._x)
         self._has_trained = False
+        self._shared_buffers = dict(self.module.named_buffers())
+
+    def _view_tensors(self) -> Iterator[torch.Tensor]:
+        return tensor_views(self._x, self.shapes, torch_order=self._torch_order)
 
     @property
     def x(self) -> FloatArray:
@@ -211,7 +221,7 @@ class FlatModel:
         may_move = self._has_trained and not self._may_have_new_views()
         if self.device == "cpu" and may_move:
             self._x = torch.from_numpy(x)
-            self._slots = [*map(_Slot.move_to, own_slots, tensor_views(self._x, self.shapes))]
+            self._slots = [*map(_Slot.move_to, own_slots, self._view_tensors())]
         try:
             self.load(x)
             yield
@@ -266,9 +276,8 @@ class FlatModel:
         Tensors without a gradient get zeros.
         """
         gradients = {slot.name: slot.tensor.grad for slot in self._slots if slot.tensor.requires_grad}
-        return flatten(
-            {name: value.to_dense() for name, value in gradients.items() if value is not None}, self.shapes
-        )
+        dense = {name: value.to_dense() for name, value in gradients.items() if value is not None}
+        return flatten(dense, self.shapes, torch_order=self._torch_order)
 
     def load(self, x: FloatArray) -> None:
         """Copy a node's parameter vector ``x`` into the torch module.
@@ -300,6 +309,18 @@ class FlatModel:
             changed := self.snapshot.changed(self._ignored_paths | self._caches)
         ):
             raise RunFailed(describe_change(changed[0]))
+
+    def check_buffers(self) -> None:
+        """Raise ``RunFailed`` if a loss has assigned a buffer that the nodes' vectors lack."""
+        if not self._torch_order:  # Older runs have ignored such assignments.
+            return
+        stored = dict(self.shapes)
+        for name, buffer in self.module.named_buffers():
+            if name not in stored and buffer is not self._shared_buffers.get(name):
+                raise RunFailed(
+                    f"the loss assigns the buffer model.{name}, which is not a part of the nodes' models; "
+                    "register it in the module's constructor, as a float32 tensor with its final shape"
+                )
 
     def has_changed_variables(self) -> bool:
         """Return whether a Python variable that the module reads has changed since the module was built.
@@ -365,6 +386,29 @@ def describe_change(variable: Variable) -> str:
     return f"{problem}; {USE_A_BUFFER}, or remove it if it only serves logging"
 
 
+def _make_weights_contiguous(module: torch.nn.Module) -> None:
+    """Give the convolutions of a built-in model contiguous weights, which ``parameters_to_vector`` needs.
+
+    Each convolution still computes with channels-last weights, so its speed and its rounding stay the same.
+    """
+    import torch
+
+    for layer in module.modules():
+        if isinstance(layer, torch.nn.Conv2d) and layer.weight.stride(1) == 1:
+            layer.weight.data = layer.weight.data.clone(memory_format=torch.contiguous_format)
+            layer._conv_forward = partial(_convolve_channels_last, layer)  # type: ignore[method-assign]
+
+
+def _convolve_channels_last(
+    layer: torch.nn.Conv2d, inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None
+) -> torch.Tensor:
+    outputs, channels, height, width = weight.shape
+    weight = weight.flatten().view(weight.shape)  # This makes the gradient contiguous too.
+    values = weight.permute(0, 2, 3, 1).flatten()
+    weight = values.view(outputs, height, width, channels).permute(0, 3, 1, 2)
+    return type(layer)._conv_forward(layer, inputs, weight, bias)
+
+
 def _count_views(tensor: torch.Tensor) -> int | None:
     """Return the number of references to the memory of ``tensor``, or None if torch cannot count them."""
     import torch
@@ -394,7 +438,9 @@ def draw_initial_model(module_factory: ModuleBuilder, shapes: Shapes, seed: int)
     return flatten(get_checked_tensors(build_module(module_factory, seed), shapes), shapes)
 
 
-def flatten(tensors: Mapping[str, torch.Tensor | None], shapes: Shapes) -> FloatArray:
+def flatten(
+    tensors: Mapping[str, torch.Tensor | None], shapes: Shapes, *, torch_order: bool = False
+) -> FloatArray:
     """Concatenate the named ``tensors`` into one vector, in the order of ``shapes``.
 
     A tensor that is listed in ``shapes`` but missing from ``tensors`` is filled with zeros.
@@ -402,13 +448,14 @@ def flatten(tensors: Mapping[str, torch.Tensor | None], shapes: Shapes) -> Float
     import torch
 
     x = aligned_zeros(size_of(shapes))
-    for (name, _), value in zip(shapes, tensor_views(torch.from_numpy(x), shapes), strict=True):
+    views = tensor_views(torch.from_numpy(x), shapes, torch_order=torch_order)
+    for (name, _), value in zip(shapes, views, strict=True):
         if (tensor := tensors.get(name)) is not None:
             value.copy_(tensor.detach())
     return x
 
 
-def tensor_views(flat: torch.Tensor, shapes: Shapes) -> Iterator[torch.Tensor]:
+def tensor_views(flat: torch.Tensor, shapes: Shapes, *, torch_order: bool = False) -> Iterator[torch.Tensor]:
     """Yield a view of each tensor in ``flat``, in the order and with the shapes of ``shapes``.
 
     ``flat`` has shape (..., d), and each view keeps the leading axes.
@@ -417,7 +464,7 @@ def tensor_views(flat: torch.Tensor, shapes: Shapes) -> Iterator[torch.Tensor]:
     for _, shape in shapes:
         piece = flat[..., start : start + prod(shape)]
         start += prod(shape)
-        if len(shape) == _CONVOLUTION_AXES:
+        if len(shape) == _CONVOLUTION_AXES and not torch_order:
             outputs, inputs, height, width = shape
             yield piece.view(*leading_shape, outputs, height, width, inputs).movedim(-1, -3)
         else:
@@ -441,6 +488,13 @@ def state_dict_order(shapes: Shapes) -> IntArray:
             piece[:] = piece.reshape(outputs, height, width, inputs).transpose(0, 3, 1, 2).flatten()
     order.flags.writeable = False
     return order
+
+
+def to_stored_order(x: FloatArray, shapes: Shapes) -> FloatArray:
+    """Return a copy of the vector ``x``, which has torch's order, in the order of saved models."""
+    stored = aligned_zeros(len(x))
+    stored[state_dict_order(shapes)] = x
+    return stored
 
 
 def named_tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:

@@ -5,12 +5,19 @@ A call is always pickled, even within one process. The function therefore behave
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
+from io import BytesIO
 from typing import Any, Literal, NamedTuple, Protocol
+from weakref import WeakSet
 
 from decentral import FloatArray, IntArray
 from decentral.training.interfaces import Poll
+
+_own_classes: WeakSet[type] = WeakSet()
+"""The classes of a script or notebook that this process has pickled by value."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -57,6 +64,32 @@ class FunctionCall(NamedTuple):
     model: FloatArray | None = None
     samples: Samples | None = None
     seed: int = 0
+
+
+def dump_call(call: FunctionCall, reduce: Callable[[Any], Any] = lambda value: None) -> bytes:
+    """Pickle ``call``. ``reduce`` may return how to pickle a value, as ``__reduce__`` does."""
+    import cloudpickle  # imported late, as few algorithms need it
+
+    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+        def reducer_override(self, value: Any) -> Any:
+            reduced = reduce(value) or super().reducer_override(value)
+            if isinstance(value, type) and reduced is not NotImplemented and reduced[5:]:
+                _own_classes.add(value)
+                return *reduced[:5], partial(_fill_class, reduced[5])
+            return reduced
+
+    buffer = BytesIO()
+    Pickler(buffer, pickle.HIGHEST_PROTOCOL).dump(tuple(call))
+    return buffer.getvalue()
+
+
+def _fill_class(set_state: Callable[[type, Any], object], cls: type, state: Any) -> None:
+    """Give an unpickled class its methods, unless it is the user's original class.
+
+    cloudpickle would replace the methods of the original by copies whose global variables are frozen.
+    """
+    if cls not in _own_classes:
+        set_state(cls, state)
 
 
 class FunctionHost(Protocol):

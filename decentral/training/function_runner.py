@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from io import BytesIO
 from itertools import count
 from numbers import Number
 from typing import Any
@@ -44,6 +45,7 @@ class FunctionRunner:
         prepare_to_train: does the same, and also augments them.
         get_samples: returns the split and the positions of the samples of a ``Samples.source``.
         sgd: the node's training settings.
+        on_gradients: gets the arguments of a loss after its steps, and all objects that were copied for it.
     """
 
     get_model: Callable[[int], FlatModel]
@@ -53,6 +55,7 @@ class FunctionRunner:
     prepare_to_train: Prepare
     get_samples: Callable[[str], tuple[DataSplit, IntArray]]
     sgd: Sgd
+    on_gradients: Callable[[Mapping[str, Any], Iterable[object]], None] | None = None
 
     def compute(self, call: bytes, poll: Poll | None = None) -> bytes:
         """Carry out a pickled ``FunctionCall``, and return its pickled result."""
@@ -75,7 +78,8 @@ class FunctionRunner:
     @contextmanager
     def bind_loss(self, call: bytes, model: FlatModel, seed: int) -> Iterator[StepLoss]:
         """Yield the loss of a pickled ``FunctionCall`` as a function of a batch, for training ``model``."""
-        function, arguments, *_ = FunctionCall(*pickle.loads(call))
+        unpickler = pickle.Unpickler(BytesIO(call))
+        function, arguments, *_ = FunctionCall(*unpickler.load())
 
         def compute_loss(inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
             with model.device_scope():
@@ -92,6 +96,9 @@ class FunctionRunner:
             arguments = tree_map(partial(self._convert_argument, lend), arguments)
             stack.enter_context(_undo_changes(model.module))
             yield compute_loss
+            model.check_buffers()
+            if self.on_gradients is not None:
+                self.on_gradients(arguments, unpickler.memo.copy().values())
 
     def _lend_module(
         self, stack: ExitStack, numbers: Iterator[int], seed: int, vector: FloatArray

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import cache, cached_property
 from math import ceil, nan, prod
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -35,9 +35,11 @@ from decentral.training.flat_model import (
     ModuleBuilder,
     build_module,
     draw_initial_model,
+    flatten,
     get_checked_tensors,
     module_mode,
     tensor_views,
+    to_stored_order,
 )
 from decentral.training.gpu import explain_gpu_memory, start_gpu
 from decentral.training.inspection.findings import Findings
@@ -114,11 +116,14 @@ class LoadedTorchTask(TaskOperations):
         compiled: whether to compile training steps and evaluations where possible.
         exchanged_state: where the optimizer state lies in a node's parameter vector, or None if nodes do not
             exchange optimizer state. Evaluations ignore the optimizer state.
+        torch_order: whether the nodes' vectors have torch's order of values (see ``flat_model``). Only eager
+            training supports that order. ``module`` always takes saved models.
     """
 
     is_torch_model = True
     compiled: bool = True
     exchanged_state: StateExchangingTask | None = None
+    torch_order: bool = False
 
     def __init__(
         self,
@@ -209,12 +214,21 @@ class LoadedTorchTask(TaskOperations):
 
         Every node has its own copy of these values, and no noise may be added to them.
         """
-        return sum(prod(shape) for name, shape in self._shapes if name in self._findings.private)
+        private = {*self._findings.private, *self._findings.other_buffers}
+        return sum(prod(shape) for name, shape in self._shapes if name in private)
 
     def initial(self, seed: int) -> FloatArray:
         """Build a new module with the random ``seed``, and return its initial values as one flat vector."""
-        x = draw_initial_model(self._factory, self._shapes, seed)
+        tensors = get_checked_tensors(build_module(self._factory, seed), self._shapes)
+        x = flatten(tensors | self._shared_buffers, self._shapes, torch_order=self.torch_order)
         return x if self.exchanged_state is None else self.exchanged_state.insert_initial_state(x)
+
+    @cached_property
+    def _shared_buffers(self) -> dict[str, torch.Tensor]:
+        """The initial values of ``Findings.other_buffers``. As in any other job, no seed changes them."""
+        if not (names := dict(self._shapes).keys() & self._findings.other_buffers):
+            return {}
+        return {name: value for name, value in build_module(self._factory).named_buffers() if name in names}
 
     def module(self, x: FloatArray, shard: IntArray | None = None) -> torch.nn.Module:
         """Return a torch module whose parameters have the values of the vector ``x``.
@@ -233,6 +247,9 @@ class LoadedTorchTask(TaskOperations):
         import torch
 
         advice = "use run.module(arm, seed, node), which applies the settings of the run"
+        if x.size > size_of(self._shapes) and not getattr(self._task, "keeps_buffers", True):
+            with_buffers: Any = replace(cast(Any, self._task), keeps_buffers=True)  # for uses_torch
+            return cast("torch.nn.Module", with_buffers.load().module(x, shard))
         if x.shape == (size_of(self._shapes) - self.private_value_count,) and self.private_value_count:
             # Releases 4ed473b and 4cd385f7 did not save these tensors, and always used the values of seed 0.
             x = np.concatenate([x, draw_initial_model(self._factory, self._shapes, 0)[x.size :]])
@@ -341,7 +358,7 @@ class LoadedTorchTask(TaskOperations):
     @cached_property
     def _get_spare_model(self) -> Callable[[int], FlatModel]:
         """A function that returns a further module for each number. All nodes of this process share them."""
-        return cache(lambda number: self._build_flat_model(self._device))
+        return cache(lambda number: self._build_flat_model(self._device, torch_order=self.torch_order))
 
     def engine(self, sgd: Sgd, sizes: Collection[int]) -> Engine:
         """Return which training engine, such as ``compiled``, would run the training steps.
@@ -432,7 +449,8 @@ class LoadedTorchTask(TaskOperations):
         from decentral.training.engines.selection import FastEngines
         from decentral.training.engines.verification import Reference
 
-        model = self._flat_model if self._device == "cpu" else self._build_flat_model("cpu")
+        is_suitable = self._device == "cpu" and not self.torch_order
+        model = self._flat_model if is_suitable else self._build_flat_model("cpu")
         reference = Reference(model, self._splits["train"], self._loss, self._prepare_to_train)
         return FastEngines(reference, self._findings)
 
@@ -457,7 +475,7 @@ class LoadedTorchTask(TaskOperations):
         from decentral.training.inspection.steps import Steps
 
         model, steps = self._flat_model, Steps(self._splits, self._prepare, self._augment, self._loss)
-        model.load(draw_initial_model(self._factory, self._shapes, 0))
+        self._load_model(self.initial(0))
         try:
             with model.rng_scope():
                 steps.backward(model.module, steps.sample_indices(1))
@@ -499,10 +517,11 @@ class LoadedTorchTask(TaskOperations):
         A node copies its parameter vector into the module before using it, and copies the result back.
         """
         with explain_gpu_memory("for the model", "use a smaller model"):
-            return self._build_flat_model(self._device)
+            return self._build_flat_model(self._device, torch_order=self.torch_order)
 
-    def _build_flat_model(self, device: str) -> FlatModel:
-        model = FlatModel(self._factory, self._shapes, device, self._findings.user_code)
+    def _build_flat_model(self, device: str, *, torch_order: bool = False) -> FlatModel:
+        user_code = self._findings.user_code
+        model = FlatModel(self._factory, self._shapes, device, user_code, torch_order=torch_order)
         self._check_statistics(model.module)
         return model
 
@@ -717,6 +736,8 @@ class LoadedTorchTask(TaskOperations):
         """
         model_values = x if self.exchanged_state is None else np.delete(x, self.exchanged_state.state_slice)
         compiled = self._compiled_module
+        if compiled is not None and self.torch_order:
+            model_values = to_stored_order(x, self._shapes)
         if compiled is None or not compiled.accepts(model_values, samples.inputs):
             self._load_model(x)
             return self._predict_eager(samples, positions)

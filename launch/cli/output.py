@@ -144,10 +144,11 @@ def program_command() -> list[str]:
 
 
 def format_resume_command(run: Path, options: Sequence[str]) -> str | None:
-    """Return a shell command that resumes ``run``, or None if no job is left to resume."""
+    """Return a shell command that resumes ``run``, or None if no job is left or none can be resumed."""
     from decentral.launch.run_folder.launcher_files import top_level_folder
+    from decentral.launch.run_folder.manifest import find_resume_obstacle
 
-    if not _list_unfinished_jobs(run):
+    if not _list_unfinished_jobs(run) or find_resume_obstacle(run) is not None:
         return None
     return format_command([*program_command(), "resume", str(top_level_folder(run).resolve()), *options])
 

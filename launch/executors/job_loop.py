@@ -20,6 +20,7 @@ from decentral.launch.executors.agent_connection import AgentConnection
 from decentral.launch.executors.job_checkpoints import JobCheckpoints
 from decentral.launch.executors.supervisor import Order, Phase, Supervisor
 from decentral.launch.experiment.pickling import serialize
+from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import TrainingSpec
 from decentral.launch.hosts.placement import Placement
 from decentral.launch.hosts.requirements import estimate_host_memory
@@ -28,7 +29,12 @@ from decentral.launch.run_folder.checkpoint_schedule import describe_saving
 from decentral.launch.run_folder.input_files import read_input_files
 from decentral.launch.run_folder.lost_nodes import LostNode
 from decentral.launch.run_folder.manifest import Job, Outcome
-from decentral.launch.trainers.data_summary import DataSummary, compare_data, summarize_data
+from decentral.launch.trainers.data_summary import (
+    DataSummary,
+    compare_data,
+    compare_local_data,
+    summarize_data,
+)
 from decentral.launch.trainers.fingerprint import Fingerprint, compare_fingerprints
 from decentral.launch.trainers.local import load_task
 from decentral.messages import JOB_ID_BYTES
@@ -120,9 +126,11 @@ class JobLoop:
             world, training = serialize(job.spec.world, files), serialize(job.spec.training, files)
             write_atomically(job.folder.probe, run_id)
             uses_trainers = job.arm.run.clock == "virtual" and not job.spec.training.untrained
+            has_custom_task = custom_module_name(job.arm.data.name) is not None
             for name, connection in self._connections.items():
                 self._display.update_host(name, "loading")
-                if (connection.remote or connection.host.data) and not job.spec.training.untrained:
+                may_differ = connection.remote or connection.host.data or has_custom_task
+                if may_differ and not job.spec.training.untrained:
                     self._expected_data[name] = self._consistency.summarize(job.spec.training)
                 free_bytes = self._free_bytes.get(name)
                 memory = estimate_host_memory(job.spec, self._placement, name, free_bytes=free_bytes)
@@ -279,7 +287,12 @@ class JobLoop:
         try:
             notes = []
             for name, expected in self._expected_data.items():
-                notes += compare_data(name, self._loaded[name].data or {}, expected)
+                connection = self._connections[name]
+                found = self._loaded[name].data or {}
+                if connection.remote or connection.host.data or len(self._connections) > 1:
+                    notes += compare_data(name, found, expected)
+                else:
+                    notes += compare_local_data(training.data.name, found, expected)
             fingerprints = {name: Fingerprint(*self._loaded[name].fingerprint) for name in self._connections}
             trial = (
                 training.data,
@@ -287,6 +300,7 @@ class JobLoop:
                 training.may_compile,
                 training.needs_gpu,
                 training.evaluate.batch,
+                training.torch_order,
             )
             for note in self._consistency.check(repr(trial), fingerprints, notes):
                 self._display.note(note)

@@ -59,6 +59,7 @@ class _Setup(NamedTuple):
     """The first message to a worker. It describes the user's code, and is the same for all workers.
 
     Attributes:
+        sources: the file and the modification time of each module that is not pinned, such as decentral's.
         files: the change time of each file that the user's modules have read in the launcher.
         created_ns: the time at which the launcher has created this message.
     """
@@ -173,7 +174,8 @@ class SpawningExecutor(InlineExecutor):
         if self._setup is None:
             modules = find_user_modules(self._arms)
             imports = tuple(name for name in modules.imports if name != "__main__")
-            objects, sources = dump_script_objects(self._arms), _list_sources()
+            objects = dump_script_objects(self._arms)
+            sources = {name: source for name, source in _list_sources().items() if name not in pinned}
             self._setup = _Setup(
                 modules.folders, imports, objects, sources, _list_read_files(), time.time_ns(), pinned
             )

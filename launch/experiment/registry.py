@@ -44,7 +44,7 @@ INJECTED_FIELDS: Mapping[Kind, Mapping[str, str]] = {
         "mix": "mix",
     },
     "topology": {"n": "nodes", "seeds": "seeds", "fragments": "fragments.count"},
-    "task": {"legacy_inputs": "data.legacy_inputs"},
+    "task": {"legacy_inputs": "data.legacy_inputs", "keeps_buffers": "the algorithm's uses_torch"},
     "partition": {},
     "network": {},
     "mobility": {},
@@ -422,7 +422,7 @@ def build(kind: Kind, component: Component, injected: Mapping[str, object] | Non
     nodes. See ``make_recipe`` and ``Recipe.build``.
     """
     if isinstance(component, DataSettings):
-        injected = {"legacy_inputs": component.legacy_inputs}
+        injected = {**(injected or {}), "legacy_inputs": component.legacy_inputs}
     return make_recipe(kind, component).build(injected or {})
 
 

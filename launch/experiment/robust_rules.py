@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from decentral import FloatArray
-from decentral.errors import ConfigError, format_key_path, format_problem, suggest_choice
+from decentral.errors import ConfigError, RunFailed, format_key_path, format_problem, suggest_choice
 from decentral.launch.experiment.registry import IMPORT_FAILURES, custom_module_name, locate_error
 from decentral.launch.experiment.schema import Component
 from decentral.mixing import Aggregator
@@ -44,9 +44,10 @@ _METHOD_NAMES = {"mix": "aggregate", "adversaries.attack": "apply"}
 class RobustRule:
     """A robust aggregation rule or an attack, wrapped as a picklable function from many models to one.
 
-    The wrapped code has one of three forms:
+    The wrapped code has one of four forms:
 
     * A user's function. It receives the models as one array, with the node's own model first.
+    * A class whose instances are such functions, as in ByzFL. It is instantiated with the settings.
     * A class from a supported package, such as byzpy. It is instantiated with the settings. Its method
       ``aggregate`` (``apply`` for an attack) receives the models as a list of tensors.
     * A class from a supported package in which ``aggregate`` is a class method. Besides the models, the
@@ -85,7 +86,7 @@ class RobustRule:
 def _build_aggregator(component: Component, key: str) -> Aggregator:
     target, settings = _import_rule(component.name, key), component.settings
     is_class = isinstance(target, type)
-    is_class_method = is_class and key == "mix" and inspect.ismethod(target.aggregate)
+    is_class_method = is_class and key == "mix" and inspect.ismethod(getattr(target, "aggregate", None))
     _check_setting_names(component, key, target.aggregate if is_class_method else target)
     if not is_class:
         return partial(target, **settings)
@@ -98,9 +99,24 @@ def _build_aggregator(component: Component, key: str) -> Aggregator:
     except (TypeError, ValueError) as error:
         message = f"the class rejected its settings ({error})"
         raise ConfigError(format_problem(key, component.name, message, "correct the settings")) from error
+    if not hasattr(instance, _METHOD_NAMES[key]):
+        if not callable(instance):
+            advice = "give it a method __call__(self, models), or wrap it in a function"
+            raise ConfigError(format_problem(key, component.name, "the class cannot be called", advice))
+        return partial(_call_without_state, instance)
     if key == "mix":
         return _wrap_tensor_function(instance.aggregate)
     return _wrap_tensor_function(lambda models: instance.apply(honest_grads=models, base_grad=models[0]))
+
+
+def _call_without_state(instance: Aggregator, models: FloatArray) -> FloatArray:
+    """Return ``instance(models)``. Nodes may share the instance, so a call must not set its attributes."""
+    before = dict(getattr(instance, "__dict__", {}))
+    result = instance(models)
+    for name, value in getattr(instance, "__dict__", {}).items():
+        if value is not before.get(name):
+            raise RunFailed(f"it keeps state in self.{name}, which nodes would share")
+    return result
 
 
 def load_function(component: Component, key: str) -> Callable[..., Any]:

@@ -72,6 +72,13 @@ class TrainingSpec:
     """The batch size of a server that trains on the samples of all nodes, or None if the nodes train."""
     uses_torch: bool = False
     """Whether the algorithm runs custom PyTorch functions."""
+    trial_samples: int | None = None
+    """In a trial run, about how many of its samples a node gives to these functions. None means all."""
+
+    @property
+    def torch_order(self) -> bool:
+        """Whether the nodes' vectors have torch's order of values, instead of that of saved models."""
+        return self.uses_torch and not self.run.legacy_models
 
     @property
     def untrained(self) -> bool:
@@ -95,7 +102,8 @@ class TrainingSpec:
         different classes with the same name can have the same ``repr``.
         """
         task = self.task.task if isinstance(self.task, StateExchangingTask) else self.task
-        return f"{id(type(task)):x} {self.task} {self.may_compile} {self.needs_gpu} {self.evaluate.batch}"
+        options = self.may_compile, self.needs_gpu, self.evaluate.batch, self.torch_order
+        return f"{id(type(task)):x} {self.task} {options}"
 
     @property
     def may_compile(self) -> bool:

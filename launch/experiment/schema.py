@@ -497,6 +497,9 @@ class RunSettings(Settings):
             emulated time. See docs/guides/sweeps.md.
         legacy_sending: whether to send as version 0.3.0 did. Over TCP, a sender then waits for a receipt
             after every message. Nodes send to the lowest ID first. decentral sets this key for older runs.
+        legacy_models: whether a custom algorithm sees its models as in version 0.3.0. With `uses_torch`,
+            `node.x` then has the order of stored models, and lacks buffers that only the algorithm changes.
+            FedAvg does not average running statistics for a subclass. decentral sets this key for older runs.
     """
 
     max_rounds: Annotated[int, Field(ge=1, examples=[60])] | None = None
@@ -513,6 +516,7 @@ class RunSettings(Settings):
     merge_at_end: bool = False
     stop_at_target: bool = False
     legacy_sending: bool = False
+    legacy_models: bool = False
 
     @model_validator(mode="after")
     def _check_consistency(self) -> RunSettings:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from io import StringIO
 from math import isnan
+from re import findall
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 from zlib import crc32
@@ -21,8 +22,11 @@ from decentral.launch.plan.dry_run import Prediction, emulate_trial, make_trial_
 from decentral.launch.plan.isolation import run_isolated
 from decentral.launch.plan.problems import format_user_error
 from decentral.launch.worker.trial_watch import TrialWatch
+from decentral.training.interfaces import size_of
 
 _DRIFT = 0.01
+_TRIAL_SAMPLES = 32
+"""How many samples a node has for its PyTorch functions, unless the algorithm fails with so few."""
 _MAX_SILENT_ROUNDS = 100
 """How many rounds a trial waits for the first message, because an algorithm may send only now and then."""
 _MAX_SILENT_VALUES = 10**8
@@ -53,17 +57,25 @@ _trials: WeakKeyDictionary[WorldSpec, Trial] = WeakKeyDictionary()
 def try_algorithm(job: JobSpec, rounds: int) -> Trial:
     """Run the first ``rounds`` rounds of the job's algorithm in another process, once per job."""
     if job.world not in _trials:
-        short = make_trial_job(job, rounds, drift=_DRIFT)
-        long = make_trial_job(job, _count_silent_rounds(job), drift=_DRIFT)
-        timed = None
-        if job.arm.run.max_rounds is None and job.arm.run.clock == "virtual":
-            timed = short.with_run_settings(max_rounds=None, time_limit_s=1 / NS_PER_S)
-            timed = replace(timed, world=replace(timed.world, network=job.world.network))
-        trial = _trials[job.world] = run_isolated(job.arm, partial(_examine, short, long, timed))
+        trial = _run_trials(job, rounds, max(_TRIAL_SAMPLES, job.arm.train.batch))
+        if trial.problem is not None and job.world.uses_torch:
+            trial = _run_trials(job, rounds, None)
+        _trials[job.world] = trial
         if trial.has_breakpoint:  # The debugger needs this process, and no job follows a failed trial.
             with suppress(Exception):
-                run_trial(partial(emulate_trial, short))
+                run_trial(partial(emulate_trial, make_trial_job(job, rounds, drift=_DRIFT)))
     return _trials[job.world]
+
+
+def _run_trials(job: JobSpec, rounds: int, samples: int | None) -> Trial:
+    job = replace(job, training=replace(job.training, trial_samples=samples))
+    short = make_trial_job(job, rounds, drift=_DRIFT)
+    long = make_trial_job(job, _count_silent_rounds(job), drift=_DRIFT)
+    timed = None
+    if job.arm.run.max_rounds is None and job.arm.run.clock == "virtual":
+        timed = short.with_run_settings(max_rounds=None, time_limit_s=1 / NS_PER_S)
+        timed = replace(timed, world=replace(timed.world, network=job.world.network))
+    return run_isolated(job.arm, partial(_examine, short, long, timed))
 
 
 def _count_silent_rounds(job: JobSpec) -> int:
@@ -88,12 +100,27 @@ def _examine(short: JobSpec, long: JobSpec, timed: JobSpec | None) -> Trial:
         if timed is not None and not all(node.now_ns for node in watch.nodes):
             emulate_trial(timed)
     except (Exception, SystemExit) as error:  # the user's code may raise anything
-        return Trial(format_user_error("algorithm.name", name, error), count_breakpoints() > reached)
+        problem = format_user_error("algorithm.name", name, error) + _explain_sizes(short, error)
+        return Trial(problem, count_breakpoints() > reached)
     return Trial(
         warnings=tuple(format_problem("algorithm.name", name, *finding) for finding in findings),
         checkpoint_obstacle=watch.find_checkpoint_obstacle(),
         training_calls=first.training_calls,
         last_round_steps=first.last_round_steps,
+    )
+
+
+def _explain_sizes(job: JobSpec, error: BaseException) -> str:
+    """Return advice if ``error`` may come from mixing ``node.x`` with a vector of the module's parameters."""
+    model = job.world.outline
+    count = size_of(model.statistics)
+    if not count or not {model.parameters, model.parameters - count} & {
+        *map(int, findall(r"\d+", str(error)))
+    }:
+        return ""
+    return (
+        f". Note that node.x starts with {count} running statistics, which model.parameters() lacks. The "
+        "parameters are node.x[node.statistics.stop:]"
     )
 
 
@@ -107,6 +134,12 @@ def _find_faults(watch: TrialWatch, first: Prediction, long: JobSpec) -> Iterato
     if watch.nan_origin is not None:
         problem, advice = _describe_nan(watch)
         yield f"in a trial run, {problem}", advice
+    if copied := sorted(watch.copied_modules):
+        yield (
+            f"the loss of node.train computes gradients for {join_with_and(copied)}, but it gets only a "
+            "copy, which is never trained",
+            "make trained layers a part of the task's module, and call requires_grad_(False) on fixed ones",
+        )
     if shared := watch.shared_state.list_changed_roots():
         yield (
             f"the nodes of an inline job share {join_with_and(shared)}, but each node process has its own "

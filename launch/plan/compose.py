@@ -99,9 +99,9 @@ def _compose_job(arm: Arm, seed: int, cache: SharedCache | None) -> JobSpec:
     cache, seeds = cache or SharedCache(), Seeds(seed)
     data_key, network_key = arm.data.model_dump_json(), arm.network.model_dump_json()
     problems: list[str] = []
-    task = collect_problems(
-        problems, lambda: cache(lambda: _build_task(arm), "task", data_key, arm.train.model_dump_json())
-    )
+    keeps_buffers = bool(read_class_traits(arm.algorithm).uses_torch) and not arm.run.legacy_models
+    task_key = "task", data_key, arm.train.model_dump_json(), keeps_buffers
+    task = collect_problems(problems, lambda: cache(partial(_build_task, arm, keeps_buffers), *task_key))
     model = None if task is None else collect_problems(problems, partial(outline, task))
     topology = collect_problems(problems, lambda: _build_topology(arm, seeds, cache))
     partitioner = collect_problems(problems, lambda: registry.build("partition", arm.data.partition))
@@ -229,7 +229,7 @@ def _fill_in_defaults(arm: Arm) -> Arm:
     return arm.with_settings(settings)
 
 
-def _build_task(arm: Arm) -> Task:
+def _build_task(arm: Arm, keeps_buffers: bool) -> Task:
     """Build the arm's task, which is its dataset and model.
 
     If nodes exchange their optimizer state, the task is wrapped so that this state is sent along with the
@@ -241,7 +241,7 @@ def _build_task(arm: Arm) -> Task:
         raise ConfigError(
             format_problem("data.public_samples", arm.data.public_samples, problem, "rename that field")
         )
-    task: Task = registry.build("task", arm.data)
+    task: Task = registry.build("task", arm.data, {"keeps_buffers": keeps_buffers})
     return with_exchanged_state(task, arm.train.sgd) if arm.train.optimizer_state == "exchange" else task
 
 

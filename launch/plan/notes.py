@@ -81,7 +81,7 @@ MANY_NODES, MANY_TRANSFERS = 1000, 10_000
 _TOLERANCE = 1e-9
 
 
-def collect_notes(study: Study, fallbacks: Mapping[str, str]) -> list[Note]:
+def collect_notes(study: Study, fallbacks: Mapping[str, str], executor: str | None = None) -> list[Note]:
     """Return the notes that a run shows to the user and stores in its manifest.
 
     A note that applies to all arms appears only once.
@@ -90,10 +90,11 @@ def collect_notes(study: Study, fallbacks: Mapping[str, str]) -> list[Note]:
         study: the validated experiment with all its jobs.
         fallbacks: a note for each arm whose model cannot use the fastest training implementation (see
             ``engine_choice.fallback_notes``).
+        executor: the executor of the run that is about to start, or None if nothing will run.
     """
     cache = SharedCache()
     arm_notes = merge_arm_problems(
-        {f'arm "{job.arm.name}"': _job_notes(job, fallbacks, cache) for job in study.first_jobs}
+        {f'arm "{job.arm.name}"': _job_notes(job, fallbacks, cache, executor) for job in study.first_jobs}
     )
     texts = [
         *equivalent_arm_notes(study.first_jobs),
@@ -114,7 +115,9 @@ def study_notes(study: Study, fallbacks: Mapping[str, str]) -> list[str]:
     return [*(note.text for note in collect_notes(study, fallbacks)), *estimate_tcp_effect(study.first_jobs)]
 
 
-def _job_notes(job: JobSpec, fallbacks: Mapping[str, str], cache: SharedCache) -> list[str]:
+def _job_notes(
+    job: JobSpec, fallbacks: Mapping[str, str], cache: SharedCache, executor: str | None
+) -> list[str]:
     world, fallback = job.world, fallbacks.get(job.arm.name)
     derivations = {"topology": getattr(world.topology, "made_of", None), "network": world.network.made_of}
     return (
@@ -135,7 +138,12 @@ def _job_notes(job: JobSpec, fallbacks: Mapping[str, str], cache: SharedCache) -
         + cache(partial(_undefined_metric_notes, job), samples_key(job))
         + cache(partial(describe_augmented_evaluation, job), "augmented", samples_key(job))
         + cache(partial(describe_old_numbering, job), "numbering", samples_key(job))
-        + cache(partial(describe_unseeded_data, job), "unseeded", job.arm.data.name, repr(job.training.task))
+        + cache(
+            partial(describe_unseeded_data, job, executor),
+            "unseeded",
+            job.arm.data.name,
+            repr(job.training.task),
+        )
         + ([] if fallback is None else [fallback])
         + [f"{component}: {text}" for component, text in derivations.items() if text is not None]
         + ([] if world.timeline is None else list(world.timeline.notes))

@@ -18,6 +18,7 @@ from decentral.launch.experiment import registry
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import DataSettings
 from decentral.launch.experiment.unseeded_imports import read_numpy_state, read_torch_state
+from decentral.launch.trainers.data_summary import format_unseeded_data
 from decentral.launch.trainers.fingerprint import fingerprint_data
 from decentral.launch.trainers.sample_selection import select_validation_samples
 from decentral.training.task_operations import operations_of
@@ -62,15 +63,21 @@ def describe_old_numbering(job: JobSpec) -> list[str]:
     return [format_problem("data.partition.numbering", file.numbering, problem, advice)]
 
 
-def describe_unseeded_data(job: JobSpec) -> list[str]:
-    """Return a note if the data of a custom task depends on unseeded random numbers."""
+def describe_unseeded_data(job: JobSpec, executor: str | None = None) -> list[str]:
+    """Return a note if the data of a custom task depends on unseeded random numbers.
+
+    The comparison needs a new Python, which is slow. A run with ``executor`` therefore leaves it to the
+    agent. An inline run has no agent, and compares only if a global generator has been used without a seed.
+    """
     data = job.arm.data
     module = registry.custom_module_name(data.name)
-    if job.training.untrained or module is None:
+    if job.training.untrained or module is None or executor == "processes":
+        return []
+    is_script = module == "__main__"  # A script cannot be imported a second time.
+    if executor and not (is_script or read_numpy_state().is_unseeded or read_torch_state().is_unseeded):
         return []
     load = job.training.task.load
     fingerprint = fingerprint_data(load())
-    is_script = module == "__main__"  # A script cannot be imported a second time.
     again = fingerprint_data(load()) if is_script else _fingerprint_in_new_process(data)
     if again is None:
         finding = "the task cannot be loaded in a new process for a comparison; if its data is unseeded,"
@@ -80,12 +87,7 @@ def describe_unseeded_data(job: JobSpec) -> list[str]:
         finding = "the data differs each time the task is loaded, so"
     else:
         return []
-    problem = f"{finding} this run cannot be resumed or repeated on the same data"
-    advice = (
-        "seed the random numbers that create or split the data, as in "
-        "random_split(..., generator=torch.Generator().manual_seed(0))"
-    )
-    return [format_problem("data.name", data.name, problem, advice)]
+    return [format_unseeded_data(data.name, finding)]
 
 
 def _has_script_shuffled(task: str) -> bool:
@@ -106,7 +108,7 @@ def _fingerprint_in_new_process(data: DataSettings) -> str | None:
     """Return the fingerprint that the task's data has in a new process, or None if that process fails."""
     paths = os.pathsep.join(map(os.path.abspath, sys.path))
     process = subprocess.run(
-        [sys.executable, "-P", "-m", __name__],
+        [sys.executable, "-P", "-m", __name__, *sys.argv[1:]],
         input=data.model_dump_json().encode(),
         env=os.environ | {"PYTHONPATH": paths, "PYTHONBREAKPOINT": "0"},
         capture_output=True,

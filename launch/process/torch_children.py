@@ -66,7 +66,7 @@ def fork_or_spawn(
     def replace_interpreter(channel: Channel[ToChildT, FromChildT]) -> NoReturn:
         file = create_memory_file()
         with open(file, "wb", closefd=False) as stream:
-            pickle.dump((spawned, channel.fileno(), to_child, pinned), stream)
+            pickle.dump((spawned, channel.fileno(), to_child, pinned, sys.argv), stream)
         for descriptor in (file, channel.fileno(), *shared_fds):
             os.set_inheritable(descriptor, True)
         import_root = str(Path(decentral.__file__).parents[1])
@@ -80,7 +80,7 @@ def run_spawned(file: int) -> NoReturn:
     """Run the function that ``fork_or_spawn`` has pickled into ``file``, in the environment of an agent."""
     with open(file, "rb") as stream:
         stream.seek(0)
-        body, descriptor, codec, sources = pickle.load(stream)
+        body, descriptor, codec, sources, sys.argv[:] = pickle.load(stream)
     watch_opened_files()
     add_folders(json.loads(os.environ.get(SEARCH_VARIABLE, "[]")))
     add_pins(sources)

@@ -8,7 +8,7 @@ version is in ``files/code-2/``, and so on. The field ``code`` then describes th
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from itertools import product
 from pathlib import Path, PurePosixPath
@@ -54,6 +54,8 @@ class UserCode:
         packages: the versions of the installed packages that the code imports.
         problem: why these files are not enough to repeat the run, or None if they are.
         folder: where the run folder keeps the files.
+        arguments: the command-line arguments that the code has seen. Earlier releases did not store them.
+        digests: the result of ``digest_script_objects`` at the start of the run.
     """
 
     files: Mapping[str, bytes] = field(default_factory=dict)
@@ -64,6 +66,8 @@ class UserCode:
     packages: Mapping[str, str] = field(default_factory=dict)
     problem: str | None = None
     folder: str = CODE_FOLDER
+    arguments: Sequence[str] = ()
+    digests: Mapping[str, str] = field(default_factory=dict)
 
     def list_folders(self, base: Path) -> list[Path]:
         """Return the folders in which Python must search for the modules, if the copies are in ``base``."""
@@ -100,7 +104,7 @@ def read_user_code(run: Path, manifest: Mapping[str, Any]) -> UserCode | None:
     if (entry := manifest.get("code")) is None:
         return None
     try:
-        entry = {"folder": CODE_FOLDER, **entry}  # earlier releases kept only one version
+        entry = {"folder": CODE_FOLDER, "arguments": (), "digests": {}, **entry}  # for earlier releases
         values = {each.name: entry[each.name] for each in fields(UserCode)}
         places = [values["working_folder"], values["script"], *(f.get("place") for f in values["omitted"])]
         for name in filter(

@@ -11,7 +11,7 @@ import numpy as np
 
 from decentral import AnyArray
 from decentral.breakpoints import skip_breakpoints
-from decentral.errors import PreflightError, join_with_and
+from decentral.errors import PreflightError, format_problem, join_with_and
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import TrainingSpec
 from decentral.launch.trainers.fingerprint import warm_up
@@ -109,3 +109,25 @@ def compare_data(host: str, found: DataSummary, expected: DataSummary) -> list[s
         return []
     cause = "rounding errors or random augmentation"
     return [f"the {join_with_and(inexact)} differ between host {host} and the launcher, probably by {cause}"]
+
+
+def compare_local_data(task: str, found: DataSummary, expected: DataSummary) -> list[str]:
+    """Return a warning if the nodes on this machine have loaded other data for ``task`` than the launcher.
+
+    The job is still valid, because all of its nodes have the same copy.
+    """
+    try:
+        compare_data("localhost", found, expected)
+    except PreflightError:
+        return [format_unseeded_data(task, "the data differs each time the task is loaded, so")]
+    return []
+
+
+def format_unseeded_data(task: str, finding: str) -> str:
+    """Return the warning that ``task`` does not always load the same data. It starts with ``finding``."""
+    problem = f"{finding} this run cannot be resumed or repeated on the same data"
+    advice = (
+        "seed the random numbers that create or split the data, as in "
+        "random_split(..., generator=torch.Generator().manual_seed(0))"
+    )
+    return format_problem("data.name", task, problem, advice)

@@ -24,6 +24,7 @@ from decentral import FloatArray, IntArray
 from decentral.data.partition import ByGroup
 from decentral.errors import ConfigError, format_problem
 from decentral.files.atomic_write import write_atomically
+from decentral.launch.experiment import registry
 from decentral.launch.experiment.run import TrainingSpec
 from decentral.launch.trainers.devices import move_to_device
 from decentral.launch.trainers.label_counts import count_labels, load_label_counts
@@ -188,7 +189,10 @@ class LocalLearning:
             return 0
         if self.central is not None or self.training.uses_torch:  # A step takes as long as in other arms.
             ordinary = replace(self.training, central_batch=None, uses_torch=False)
-            return replace(self, training=ordinary).measured_ns()
+            if not self.training.torch_order:
+                return replace(self, training=ordinary).measured_ns()
+            ordinary = replace(ordinary, task=registry.build("task", ordinary.data))
+            return load_learning(ordinary, {}, common_metrics={}, device=self.device).measured_ns()
         step_ns = _measure_step_ns(self)
         if self.device != "cpu":
             release_gpu_memory()
@@ -384,6 +388,8 @@ def load_task(training: TrainingSpec, tasks: dict[str, LoadedTask]) -> LoadedTas
         loaded = tasks[key] = training.task.load()
         if isinstance(loaded, Compilable):
             loaded.compiled = training.may_compile
+        if training.torch_order and operations_of(loaded).is_torch_model:
+            cast("LoadedTorchTask", loaded).torch_order = True
         if training.evaluate.batch is not None:
             operations_of(loaded).evaluation_batch = training.evaluate.batch
     return tasks[key]

@@ -7,6 +7,7 @@ usable model, and therefore only perturbs the task's initial model.
 from __future__ import annotations
 
 import pickle
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, cast
 
@@ -16,7 +17,8 @@ from decentral import FloatArray
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.run import TrainingSpec
 from decentral.launch.trainers.local import LocalLearning, load_learning
-from decentral.training.function_calls import FrozenModel, FunctionCall, TakesLoss
+from decentral.training.engines.eager import EagerLearner
+from decentral.training.function_calls import FrozenModel, FunctionCall, dump_call
 from decentral.training.interfaces import Poll
 
 _PERTURBATION = np.float32(0.01)
@@ -24,19 +26,31 @@ _PERTURBATION = np.float32(0.01)
 
 def load_real_learning(training: TrainingSpec) -> LocalLearning:
     """Load the task that the untrained job ``training`` replaces by random vectors, on the CPU."""
-    task = registry.build("task", training.data)
+    task = registry.build("task", training.data, {"keeps_buffers": training.torch_order})
     task.check()
     train = training.train.model_copy(update={"device": "cpu", "threads": 1})
-    return load_learning(replace(training, task=task, train=train), {}, common_metrics={})
+    learning = load_learning(replace(training, task=task, train=train), {}, common_metrics={})
+    if (count := training.trial_samples) is None:
+        return learning
+    labels = learning.loaded.examples.labels
+    shards = []
+    for shard in learning.shards:  # Every node keeps all of its classes.
+        firsts = np.unique(shard[:1] if labels is None else labels[shard], return_index=True)[1]
+        shards.append(shard[np.union1d(firsts, np.arange(min(count, len(shard))))])
+    return replace(learning, shards=shards)
 
 
 class UntrainedFunctions:
-    """The ``FunctionHost`` of ``node`` in an untrained job, whose real task is in ``learning``."""
+    """The ``FunctionHost`` of ``node`` in an untrained job, whose real task is in ``learning``.
 
-    def __init__(self, learning: LocalLearning, node: int) -> None:
+    ``copied_modules`` collects the names of the arguments of a loss that receive gradients in vain.
+    """
+
+    def __init__(self, learning: LocalLearning, node: int, copied_modules: set[str] | None = None) -> None:
         self._learning = learning
         self._node = node
-        self._host = learning.functions(node)
+        self._copied_modules = set() if copied_modules is None else copied_modules
+        self._host = replace(learning.functions(node), on_gradients=self._note_gradients)
 
     def compute(self, call: bytes, poll: Poll | None = None) -> bytes:
         """Carry out a pickled ``FunctionCall`` on perturbed initial models."""
@@ -44,19 +58,28 @@ class UntrainedFunctions:
 
     def try_loss(self, call: bytes) -> None:
         """Take one step with the loss in ``call``, which raises the errors that the real job would raise."""
-        learner = self._learning.learner(self._node)
+        learner = cast(EagerLearner, self._learning.learner(self._node))
         learner.x[:] = self._learning.common
-        cast(TakesLoss, learner).set_loss(self._replace_models(call))
+        learner.functions = self._host
+        learner.set_loss(self._replace_models(call))
         learner.train(1, self._learning.training.seeds.rng("trial"))
 
+    def _note_gradients(self, arguments: Mapping[str, Any], copies: Iterable[object]) -> None:
+        import torch
+
+        if any(isinstance(each, torch.Tensor) and each.is_leaf and each.grad is not None for each in copies):
+            modules = {name: each for name, each in arguments.items() if isinstance(each, torch.nn.Module)}
+            names = [name for name in modules if any(p.grad is not None for p in modules[name].parameters())]
+            names += [name for name, each in arguments.items() if getattr(each, "requires_grad", False)]
+            self._copied_modules.update([f"the argument {name}" for name in names] or ["a module of its own"])
+
     def _replace_models(self, call: bytes) -> bytes:
-        import cloudpickle
         from torch.utils._pytree import tree_map_only
 
-        function, arguments, model, *others = FunctionCall(*pickle.loads(call))
-        arguments = tree_map_only(FrozenModel, self._perturb_frozen, arguments)
-        model = None if model is None else self._perturb(model)
-        return bytes(cloudpickle.dumps((function, arguments, model, *others)))
+        given = FunctionCall(*pickle.loads(call))
+        arguments = tree_map_only(FrozenModel, self._perturb_frozen, given.arguments)
+        model = None if given.model is None else self._perturb(given.model)
+        return dump_call(given._replace(arguments=arguments, model=model))
 
     def _perturb_frozen(self, model: Any) -> FrozenModel:
         return FrozenModel(self._perturb(model.whole))

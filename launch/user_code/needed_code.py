@@ -338,6 +338,7 @@ class Inventory:
             working_folder=shorten(Path.cwd()) if uses_cwd else None,
             omitted=tuple(omitted[:MAX_OPENED_FILES]),
             packages=find_package_versions(self._packages),
+            arguments=sys.argv[1:],
         )
         return replace(code, script=shorten(self._script)) if self._script else code
 

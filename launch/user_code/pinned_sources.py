@@ -69,3 +69,14 @@ def pin_sources(sources: Sources) -> Iterator[None]:
     finally:
         pinned.clear()
         add_pins(before)
+
+
+@contextmanager
+def use_arguments(arguments: Sequence[str]) -> Iterator[None]:
+    """Let the user's modules see the command-line ``arguments`` of an earlier run inside the block."""
+    before = sys.argv[1:]
+    sys.argv[1:] = arguments
+    try:
+        yield
+    finally:
+        sys.argv[1:] = before

@@ -2,11 +2,13 @@
 
 The whole script cannot be executed again, because it would start its own runs. The extract consists of the
 top-level statements before the current run, without earlier runs and without the statements that use them.
+It ends with the current values of whatever the omitted code has set, such as an entry of a dictionary.
 """
 
 from __future__ import annotations
 
 import ast
+import re
 import symtable
 import sys
 import traceback
@@ -17,7 +19,7 @@ from pathlib import Path
 
 from decentral.errors import ConfigError
 
-_ADVICE = 'move the definition to a module, and name it as in "my_file:NAME"'
+ADVICE = 'move the definition to a module, and name it as in "my_file:NAME"'
 _run_lines: list[tuple[Path, int]] = []
 """The script and the line of the top-level statement that has started each run of this process."""
 
@@ -46,31 +48,68 @@ def extract_script(names: Collection[str]) -> tuple[Path, str]:
     """
     if not _run_lines or "get_ipython" in vars(sys.modules["__main__"]):
         place = "a notebook or an interactive session, whose code is not stored"
-        raise ConfigError(f"{min(names)} was defined in {place}; {_ADVICE}")
+        raise ConfigError(f"{min(names)} was defined in {place}; {ADVICE}")
     path, current = _run_lines[-1]
     try:
-        statements = [each for each in ast.parse(_read_script(path)).body if each.lineno <= current]
-        unknown = _find_symbols(statements.pop())[1]
-    except (SyntaxError, ValueError, IndexError) as error:
+        *statements, last = [each for each in ast.parse(_read_script(path)).body if each.lineno <= current]
+    except (SyntaxError, ValueError) as error:
         raise ConfigError(f"{path.name} was edited before the run started; run it again") from error
-    kept, defined = [], set[str]()
+    unknown = _find_symbols(last)[1]
+    kept, omitted = [], [last]
     for statement in statements:
         used, assigned = _find_symbols(statement)
         lines = range(statement.lineno, (statement.end_lineno or statement.lineno) + 1)
         if used & unknown or any(line in lines for _, line in _run_lines):
             unknown |= assigned
+            omitted.append(statement)
         else:
             kept.append(statement)
-            defined |= assigned
-    code = "".join(f"{ast.unparse(statement)}\n" for statement in kept)
+    defined = {name for statement in kept for name in _find_symbols(statement)[1]}
+    cause = f"depends on an earlier run, or on the block that calls decentral.run; {ADVICE}"
     if missing := {*names} - (defined - unknown):
-        cause = "depends on an earlier run, or on the block that calls decentral.run"
-        raise ConfigError(f"the definition of {min(missing)} in {path.name} {cause}; {_ADVICE}")
-    if sys.argv[1:] and any(word in code for word in ("argv", "parse_args", "parse_known_args")):
-        raise ConfigError(f"{path.name} defines {min(names)} after it has read its command line; {_ADVICE}")
+        raise ConfigError(f"the definition of {min(missing)} in {path.name} {cause}")
+    needed = _follow({*names}, kept)
+    called = _follow({name for statement in omitted for name in _find_symbols(statement)[0]}, kept) - needed
+    omitted += [statement for statement in kept if getattr(statement, "name", None) in called]
+    code = "".join(f"{ast.unparse(statement)}\n" for statement in kept)
+    for target in sorted({target for statement in omitted for target in _list_targets(statement, needed)}):
+        with suppress(LookupError, AttributeError, NameError):  # The script sets this value after the run.
+            value = repr(eval(target, vars(sys.modules["__main__"])))  # noqa: S307
+            try:
+                ast.literal_eval(value)
+            except (ValueError, SyntaxError):
+                raise ConfigError(f"{min(names)} uses {target}, which {cause}") from None
+            code += f"{target} = {value}\n"
     return path, code
 
 
+def _follow(names: set[str], statements: list[ast.stmt]) -> set[str]:
+    """Return the global ``names`` together with all names that their definitions in ``statements`` use."""
+    reached = set(names)
+    for statement in statements:
+        used, assigned = _find_symbols(statement)
+        if names & ({statement.name} if hasattr(statement, "name") else assigned):
+            reached |= used
+    return names if reached == names else _follow(reached, statements)
+
+
+def _list_targets(statement: ast.stmt, names: set[str]) -> Iterator[str]:
+    """Yield what ``statement`` changes among the global ``names``, such as ``CONFIG['scale']``."""
+    used, assigned = _find_symbols(statement)
+    yield from names & assigned - {getattr(statement, "name", None)}
+    for node in ast.walk(statement):
+        match node:
+            case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store(), slice=ast.Constant()):
+                target = ast.unparse(node)
+            case ast.Subscript(ctx=ast.Store(), value=owner) | ast.Attribute(attr="update", value=owner):
+                target = ast.unparse(owner)
+            case _:
+                continue
+        if re.split(r"\W", target)[0] in names & used and "(" not in target:
+            yield target
+
+
+@cache
 def _find_symbols(statement: ast.stmt) -> tuple[set[str], set[str]]:
     """Return the global names that a top-level ``statement`` uses, and those that it assigns."""
 

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import os
 import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, chdir, contextmanager, suppress
+from contextlib import ExitStack, chdir, contextmanager, nullcontext, suppress
 from pathlib import Path
 from types import ModuleType
 
 from decentral.errors import ConfigError
 from decentral.files.atomic_write import make_write_error
+from decentral.files.file_guard import FileGuard
 from decentral.launch.experiment.registry import IMPORT_FAILURES
 from decentral.launch.run_folder.code_copies import UserCode
 from decentral.launch.run_folder.folder import PrivateFolder
 from decentral.launch.user_code.imports import use_folders
 from decentral.launch.user_code.opened_files import list_opened_files, watch_opened_files
-from decentral.launch.user_code.pinned_sources import pin_sources
+from decentral.launch.user_code.pinned_sources import pin_sources, use_arguments
 from decentral.system import link_path
 
 _LINKED_LEVELS = 2
@@ -142,6 +144,7 @@ def _is_link(folder: Path) -> bool:
 def _use_code(code: UserCode, base: Path, *, has_only_copies: bool) -> Iterator[None]:
     """Make this process and its children import the user's code from ``base`` inside the block."""
     with ExitStack() as stack:
+        stack.enter_context(use_arguments(code.arguments))
         # The variables must keep their meaning in another working folder.
         for name in ("DECENTRAL_DATA", "DECENTRAL_CACHE"):
             if os.environ.get(name):
@@ -175,19 +178,27 @@ def _set_variable(name: str, value: str) -> Iterator[None]:
 
 
 def _execute_script(path: Path) -> None:
-    """Execute the extract of a script as the module ``__main__``, which then has the run's classes."""
+    """Execute the extract of a script as the module ``__main__``, which then has the run's classes.
+
+    A statement is abandoned as soon as it would change a file, and so are those that need its result.
+    """
     module = sys.modules["__main__"] = ModuleType("__main__")
     module.__file__ = str(path)
-    arguments, sys.argv = sys.argv, [str(path)]
-    try:
-        exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(module))  # noqa: S102
-    except IMPORT_FAILURES as error:
-        raise ConfigError(
-            f"the copy of {path.name} failed before it reached the run ({type(error).__name__}: {error}); "
-            "provide what it needs, or move your classes to a module and run the experiment again"
-        ) from error
-    finally:
-        sys.argv = arguments
+    flags = 0
+    guard = FileGuard()
+    for statement in ast.parse(path.read_bytes()).body:
+        refusals = guard.refusals
+        try:
+            code = compile(ast.Module([statement], []), path, "exec", flags, dont_inherit=True)
+            flags |= code.co_flags & annotations.compiler_flag
+            with nullcontext() if isinstance(statement, ast.Import | ast.ImportFrom) else guard.protect():
+                exec(code, vars(module))  # noqa: S102
+        except IMPORT_FAILURES as error:
+            if guard.refusals == refusals and not (refusals and isinstance(error, NameError)):
+                raise ConfigError(
+                    f"the copy of {path.name} failed before it reached the run ({type(error).__name__}: "
+                    f"{error}); provide what it needs, or move your classes to a module and run it again"
+                ) from error
 
 
 def find_bypassed_copies(code: UserCode, base: Path) -> Iterator[str]:

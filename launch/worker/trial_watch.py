@@ -32,11 +32,13 @@ class TrialWatch:
         nan_origin: where a model first became NaN or infinite, or None.
         algorithm: an instance of the algorithm that no node runs.
         shared_state: watches that instance. All nodes share whatever changes in its reach.
+        copied_modules: see ``Workload.copied_modules``.
     """
 
     def __init__(self, job: JobSpec) -> None:
         self.nodes: list[Node] = []
         self.nan_origin: str | None = None
+        self.copied_modules: set[str] = set()
         self.algorithm = job.world.build_algorithm(min(job.arm.train.step_counts, default=1))
         roots = {"the algorithm": self.algorithm}
         self.shared_state = HiddenStateWatch(
@@ -50,6 +52,7 @@ class TrialWatch:
         replay_log = ReplayLog(number, client) if is_inspected else None
         participant = build_participant(workload, number, replay_log or client, **options)
         node = participant.node
+        self.copied_modules = workload.copied_modules
         self.nodes.append(node)
         for name in ("apply", "update"):
             setattr(node, name, partial(self._check_finite, node, getattr(node, name)))

@@ -88,6 +88,11 @@ class Workload:
         """In an untrained job, the real task, which the algorithm's PyTorch functions need."""
         return load_real_learning(cast(LocalLearning, self.learning).training)
 
+    @cached_property
+    def copied_modules(self) -> set[str]:
+        """In an untrained job, the arguments of ``node.train`` whose gradients have gone to a copy."""
+        return set()
+
     def is_server(self, number: int) -> bool:
         """Return whether the participant ``number`` is the job's server, and not a node."""
         return number == self.world.nodes
@@ -247,7 +252,7 @@ class Participant:
     @property
     def model(self) -> FloatArray:
         """A copy of the node's parameter vector, without any optimizer state that the vector holds."""
-        return np.delete(self.node.whole, self.optimizer_slice)
+        return np.delete(self.node.export_model(), self.optimizer_slice)
 
     def run(self) -> None:
         """Run the node's algorithm to its end. Call this method only once all nodes are ready to start.
@@ -295,7 +300,7 @@ def build_participant(
     trains = is_server if world.centralized else not is_server
     learner: Learner = workload.learning.learner(node) if trains else ModelWithoutData(initial.size)
     learner.x[:] = initial
-    rows = workload.real_learning.rows if world.uses_torch and workload.untrained else workload.learning.rows
+    data = workload.real_learning if world.uses_torch and workload.untrained else workload.learning
     curious = None
     if privacy is not None and privacy.noise is not None:
         from decentral.privacy.noise import NoisyLearner  # imported late, because few jobs need it
@@ -375,7 +380,7 @@ def build_participant(
         fresh=partial(workload.learning.initial, node),
         local_steps=local_steps,
         step_settings=get_step_settings(workload.learning, node) if trains else None,
-        sample_count=rows[node] if trains or not is_server else 0,
+        sample_count=data.rows[node] if trains or not is_server else 0,
         schedule=Schedule(
             max_rounds=None if world.has_asynchronous_server and not is_server else run.max_rounds,
             test_after=run.test_after,
@@ -393,7 +398,7 @@ def build_participant(
         curious=curious,
         torch_shapes=world.outline.shapes if workload.learning.torch_model else None,
         shapes=world.outline.shapes + world.outline.personal,
-        count_labels=None if is_server else partial(workload.learning.count_labels, node),
+        count_labels=None if is_server else partial(data.count_labels, node),
         statistics=world.outline.statistics,
         untrained=workload.untrained,
         sends_any_time=is_custom,
@@ -402,6 +407,7 @@ def build_participant(
         allocate=allocate,
         functions=_build_functions(workload, node, learner),
         public_count=world.public_samples,
+        legacy_models=run.legacy_models,
     )
     if timeline is not None and timeline.rejoins_with_neighbor_model:
         new_node.hand_over()
@@ -418,7 +424,7 @@ def _build_functions(workload: Workload, node: int, learner: Learner) -> Functio
         return None
     if not workload.untrained:
         return workload.learning.functions(node)
-    functions = UntrainedFunctions(workload.real_learning, node)
+    functions = UntrainedFunctions(workload.real_learning, node, workload.copied_modules)
     if node == 0:  # One node is enough to find the errors of a loss.
         cast(UntrainedLearner, learner).try_loss = functions.try_loss
     return functions

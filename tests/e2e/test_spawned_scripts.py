@@ -98,6 +98,20 @@ assert train(**settings) == train([1], **settings) + train([2], **settings)
     assert "one at a time" not in output
 
 
+def test_an_edit_during_the_run_keeps_the_jobs_in_the_workers(tmp_path: Path) -> None:
+    (tmp_path / "edited.py").write_text("from decentral.nodes.dpsgd import DPsgd\nclass Mine(DPsgd): pass\n")
+    code = """
+real_list = spawned._list_sources
+def list_then_edit():
+    sources = real_list()
+    pathlib.Path("edited.py").write_text("raise SystemExit")
+    return sources
+spawned._list_sources = list_then_edit
+train(algorithm="edited:Mine", data="quadratic")
+"""
+    assert "one at a time" not in run_script(tmp_path, START + code)
+
+
 @pytest.mark.exhaustive
 def test_launcher_runs_the_jobs_that_workers_cannot_rebuild(tmp_path: Path) -> None:
     (tmp_path / "my_task.py").write_text(TASK.replace("SEED", "None"), encoding="utf-8")
@@ -106,22 +120,12 @@ train()
 quadratic = {"name": "quadratic", "partition": "iid"}
 experiment["data"] = quadratic
 
-source = "from decentral.nodes.dpsgd import ALGORITHM\\nclass Mine(ALGORITHM): pass\\n"
-pathlib.Path("edited.py").write_text(source)
-real_list = spawned._list_sources
-def list_then_edit():
-    sources = real_list()
-    os.utime("edited.py", (0, 0))
-    return sources
-spawned._list_sources = list_then_edit
-train(algorithm="edited:Mine")
-spawned._list_sources = real_list
 """
     unpicklable = "config.lock = threading.Lock()\ntrain(algorithm=Shrink)\n"
     output = run_script(tmp_path, START + code + ALGORITHM + unpicklable)
     causes = [line for line in output.splitlines() if "jobs now run one at a time" in line]
-    expected = ["gives other results in a new process", "edited.py has changed", "_thread.lock"]
-    assert [text in cause for text, cause in zip(expected, causes, strict=True)] == [True] * 3
+    expected = ["gives other results in a new process", "_thread.lock"]
+    assert [text in cause for text, cause in zip(expected, causes, strict=True)] == [True] * 2
     assert "in a worker" not in output
 
 

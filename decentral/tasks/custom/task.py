@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from functools import cache, partial
 from typing import Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
@@ -21,6 +21,7 @@ from decentral.tasks.custom.several_inputs import PackedSplit, augment_first_inp
 from decentral.tasks.custom.user_data import read_split, with_client_ids, with_unaugmented
 from decentral.tasks.custom.user_errors import explain_user_errors
 from decentral.training.augmentation import PerSample, is_torchvision_transform
+from decentral.training.batch_statistics import find_tracking_layers
 from decentral.training.batches import IGNORED_LABEL, DataSplit, Prepare
 from decentral.training.flat_model import ModuleBuilder, build_module, get_checked_tensors, named_tensors
 from decentral.training.inspection.findings import Findings
@@ -57,6 +58,8 @@ class _Inspection(NamedTuple):
         statistics: other floating-point tensors that training changes.
         counters: the integer tensors that training changes.
         private: other tensors of which every node has its own copy.
+        other_statistics: the running statistics of layers that the task's own loss does not use.
+        other_buffers: all remaining buffers that a node's vector can hold.
         value_bytes: the size of one parameter value in bytes.
         prepare: turns a batch into the module's input.
         batch: the number of samples that are evaluated at once.
@@ -70,9 +73,14 @@ class _Inspection(NamedTuple):
     statistics: Shapes
     counters: Shapes
     private: Shapes
+    other_statistics: Shapes
+    other_buffers: Shapes
     value_bytes: int
     prepare: Prepare
     batch: int
+
+    def list_statistics(self, includes_others: bool) -> Shapes:
+        return self.statistics + self.other_statistics if includes_others else self.statistics
 
 
 def task(
@@ -206,11 +214,14 @@ def task(
             )
         tensors = named_tensors(module)
         changed = {name: tensors[name] for name in findings.statistics}
+        other_statistics, other_buffers = _list_other_buffers(module, {*changed, *findings.private})
         return _Inspection(
             splits=splits,
             factory=factory,
             objective=objective,
-            findings=findings,
+            findings=replace(findings, other_buffers=tuple(dict(other_buffers))),
+            other_statistics=other_statistics,
+            other_buffers=other_buffers,
             parameters=_shapes(parameters),
             statistics=_shapes({name: each for name, each in changed.items() if each.is_floating_point()}),
             counters=_shapes({name: each for name, each in changed.items() if not each.is_floating_point()}),
@@ -231,14 +242,16 @@ def task(
                 the node's training samples before each evaluation. Integer counters always stay local,
                 because their average might not be an integer.
             legacy_inputs: the value of ``data.legacy_inputs``.
+            keeps_buffers: whether each node has all buffers, because the algorithm's loss may change any.
         """
 
         buffers: Literal["average", "local", "recompute"] = "average"
         legacy_inputs: bool = False
+        keeps_buffers: bool = False
 
         def __repr__(self) -> str:
             """Return a string that distinguishes this task from the other tasks of this process."""
-            return f"OwnTask {id(type(self)):x} {self.exchange} {self.buffers} {self.legacy_inputs}"
+            return f"OwnTask {id(type(self)):x} {astuple(self)}"
 
         @property
         def metric(self) -> Metric:
@@ -255,13 +268,15 @@ def task(
             return get_inspection(self.legacy_inputs).parameters
 
         def statistics(self) -> Shapes:
-            return get_inspection(self.legacy_inputs).statistics if self.buffers == "average" else ()
+            statistics = get_inspection(self.legacy_inputs).list_statistics(self.keeps_buffers)
+            return statistics if self.buffers == "average" else ()
 
         def personal(self) -> Shapes:
             inspection = get_inspection(self.legacy_inputs)
-            kept = inspection.statistics if self.buffers == "local" else ()
+            kept = inspection.list_statistics(self.keeps_buffers) if self.buffers == "local" else ()
             counters = () if self.buffers == "recompute" else inspection.counters
-            return (*super().personal(), *kept, *counters, *inspection.private)
+            others = inspection.other_buffers if self.keeps_buffers else ()
+            return (*super().personal(), *kept, *counters, *inspection.private, *others)
 
         def load(self) -> LoadedTorchTask:
             inspection = get_inspection(self.legacy_inputs)
@@ -338,6 +353,25 @@ def _read_splits(
 
 def _shapes(tensors: Mapping[str, torch.Tensor]) -> Shapes:
     return tuple((name, tuple(value.shape)) for name, value in tensors.items())
+
+
+def _list_other_buffers(module: torch.nn.Module, known: set[str]) -> tuple[Shapes, Shapes]:
+    """Return the running statistics and the other buffers of ``module`` that are not ``known``.
+
+    A buffer is left out if a node's float32 vector would change its values.
+    """
+    layers = find_tracking_layers(module)
+    statistics = {}
+    others = {}
+    for name, buffer in module.named_buffers():
+        is_plain = buffer.layout == torch.strided and not (buffer.is_complex() or buffer.is_quantized)
+        if name in known or not is_plain or not buffer.numel():
+            continue
+        if name.rpartition(".")[0] in layers and name.endswith((".running_mean", ".running_var")):
+            statistics[name] = buffer
+        elif buffer.float().to(buffer.dtype).equal(buffer):
+            others[name] = buffer
+    return _shapes(statistics), _shapes(others)
 
 
 def _example_batch(inputs: AnyArray, size: int) -> torch.Tensor:

@@ -27,6 +27,7 @@ class Findings:
         loss_samples: the most samples to pass to one call of a loss that compares pairs of samples; None
             means no limit.
         activations: the activations of one sample, if they are known without running the model.
+        other_buffers: the names of the remaining buffers. Only an algorithm's own loss can change them.
     """
 
     statistics: tuple[str, ...] = ()
@@ -38,6 +39,7 @@ class Findings:
     loss_by_batch: bool = True
     loss_samples: int | None = None
     activations: Activations | None = None
+    other_buffers: tuple[str, ...] = ()
 
     @property
     def is_builtin(self) -> bool:
