@@ -8,6 +8,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from decentral.errors import ConfigError
+from decentral.launch.experiment.schema import Component
 from decentral.launch.plan.algorithm_trial import try_algorithm
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.trainers.local import load_learning
@@ -37,6 +38,11 @@ def load(settings):
     return load_learning(compose_job(settings, 1).training, {})
 
 
+def load_plainly(settings):
+    """Return the same data with an initial model in the order of saved models."""
+    return load(settings.model_copy(update={"algorithm": Component(name="alone")}))
+
+
 def halve(module):
     module = deepcopy(module).eval()
     for value in module.state_dict().values():
@@ -49,7 +55,7 @@ def test_a_custom_loss_equals_a_plain_loop(tmp_path):
     schedule = {"name": "StepLR", "settings": {"step_size": 2, "gamma": 0.5}}
     train = {"lr": 0.1, "batch": 36, "local_steps": 3, "momentum": 0.9, "schedule": schedule}
     settings = make_arm("Distilling", train=train)
-    learning = load(settings)
+    learning = load_plainly(settings)
     modules = [learning.loaded.module(learning.common) for _ in range(2)]
     optimizers = [torch.optim.SGD(module.parameters(), lr=0.1, momentum=0.9) for module in modules]
     schedulers = [torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5) for optimizer in optimizers]
@@ -76,7 +82,7 @@ def test_a_custom_loss_equals_a_plain_loop(tmp_path):
 
 def test_a_function_gets_the_given_weights_and_the_right_samples(tmp_path):
     settings = make_arm("Inspecting")
-    learning = load(settings)
+    learning = load_plainly(settings)
     first = next(line for line in run(settings, tmp_path).nodes[1] if line["event"] == "round")
     shard = learning.shards[1]
     inputs = torch.from_numpy(IMAGES[shard]).requires_grad_()

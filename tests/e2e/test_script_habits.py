@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.user_programs import ENVIRONMENT, PROGRAM, kernel  # noqa: F401
+from tests.support.user_programs import ENVIRONMENT, PROGRAM
+from tests.support.user_programs import kernel as kernel  # noqa: PLC0414 (a fixture)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -193,6 +194,6 @@ for MU in (1.0, 5.0):
 """
 
 
-def test_a_method_in_a_notebook_sees_the_current_global_variables(kernel: Any) -> None:  # noqa: F811
+def test_a_method_in_a_notebook_sees_the_current_global_variables(kernel: Any) -> None:
     reply = kernel.execute_interactive(CELL, output_hook=lambda _: None, timeout=300)
     assert reply["content"]["status"] == "ok", reply["content"]

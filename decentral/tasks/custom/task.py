@@ -148,8 +148,7 @@ def task(
     @cache
     def read(legacy: bool) -> dict[Split, DataSplit]:
         datasets = {"train": train, "test": test}
-        if train_unaugmented is not None:
-            datasets["train_unaugmented"] = train_unaugmented
+        datasets |= {} if train_unaugmented is None else {"train_unaugmented": train_unaugmented}
         with use_legacy_inputs(legacy):
             return _read_splits(datasets, columns, owners, getattr(loss, "ignore_index", IGNORED_LABEL))
 
@@ -214,7 +213,7 @@ def task(
             )
         tensors = named_tensors(module)
         changed = {name: tensors[name] for name in findings.statistics}
-        other_statistics, other_buffers = _list_other_buffers(module, {*changed, *findings.private})
+        other_statistics, other_buffers = _list_other_buffers(module, findings)
         return _Inspection(
             splits=splits,
             factory=factory,
@@ -355,11 +354,12 @@ def _shapes(tensors: Mapping[str, torch.Tensor]) -> Shapes:
     return tuple((name, tuple(value.shape)) for name, value in tensors.items())
 
 
-def _list_other_buffers(module: torch.nn.Module, known: set[str]) -> tuple[Shapes, Shapes]:
-    """Return the running statistics and the other buffers of ``module`` that are not ``known``.
+def _list_other_buffers(module: torch.nn.Module, findings: Findings) -> tuple[Shapes, Shapes]:
+    """Return the running statistics and the other buffers of ``module`` that ``findings`` does not list.
 
     A buffer is left out if a node's float32 vector would change its values.
     """
+    known = {*findings.statistics, *findings.private}
     layers = find_tracking_layers(module)
     statistics = {}
     others = {}

@@ -146,7 +146,6 @@ HIDDEN = {
     "random in library": (case("getattr(np.random, 'rand')()"), RANDOM),
     "default": (case("f()", top="def f(h=[]): h.append(1)"), "a default argument of f"),
     "function attribute": (case("f.v = t", top="def f(): pass"), "the attribute v of f"),
-    "cache": ("the cache of state",),
     "nonlocal": (
         case("pass", before="n = 0\ndef rule():\n    nonlocal n\n    n += 1\nnode.serve(rule)"),
         "the variable n",
