@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 from decentral.errors import Interrupted, RunFailed
 from decentral.installed import is_installed
 from decentral.notes import Note
+from decentral.trial_output import hold_output
 
 T = TypeVar("T")
 
@@ -61,11 +62,11 @@ def count_breakpoints() -> int:
 
 @contextmanager
 def skip_breakpoints() -> Iterator[None]:
-    """Ignore the breakpoints in the block, unless ``run_trial`` is repeating it for the debugger."""
+    """Ignore the breakpoints in a trial and hold back its output, unless it is repeated for the debugger."""
     if _state.is_repeating:
         yield
         return
-    with _handled_by(lambda frame: None):
+    with _handled_by(lambda frame: None), hold_output():
         yield
 
 

@@ -223,9 +223,11 @@ def _get_raw_attribute(value: object, name: str) -> Any:
 def _array_parts(value: AnyArray) -> Iterator[Any]:
     array = np.asarray(value)
     yield from (str(array.dtype), *array.shape)
-    flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
-    for start in range(0, array.size, _CHUNK_SIZE):
-        chunk = flat[start : start + _CHUNK_SIZE]
+    rows = array.reshape(-1) if array.flags.c_contiguous else array
+    width = max(1, rows[:1].size)
+    for start in range(0, array.size, _CHUNK_SIZE):  # Copying whole rows is much faster than ``array.flat``.
+        block = rows[start // width : (start + _CHUNK_SIZE - 1) // width + 1].reshape(-1)
+        chunk = block[start % width :][:_CHUNK_SIZE]
         yield from chunk.tolist() if array.dtype.hasobject else [chunk.tobytes()]
     if type(value) not in (np.ndarray, np.memmap):  # for example, the mask of a masked array
         yield from (type(value), _get_raw_attribute(value, "__dict__"))

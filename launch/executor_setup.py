@@ -31,6 +31,7 @@ from decentral.launch.plan.plan import check_hosts
 from decentral.launch.plan.spread_choice import choose_spread
 from decentral.launch.process.lifecycle import gc_disabled, release_free_memory
 from decentral.launch.process.signals import Interruption
+from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.manifest import HostFacts
 from decentral.launch.run_options import RunOptions
@@ -226,6 +227,7 @@ def _spread_jobs(
     return None
 
 
+@announce_if_slow("importing PyTorch")
 def _create_inline_executor(specs: Sequence[JobSpec]) -> Executor:
     """Create the executor that runs each of the jobs ``specs`` in one process on this machine."""
     # Import lazily: only these executors need torch in the launcher's process.

@@ -19,6 +19,7 @@ from decentral.errors import ConfigError, Interrupted, PreflightError, RunFailed
 from decentral.files.atomic_write import make_write_error, sync_path
 from decentral.files.event_log import read_last_event
 from decentral.files.integrity import check_job, sync_job
+from decentral.files.names import list_files
 from decentral.launch.executors.executor import Executor
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.requirements import check_writable, estimate_checkpoint_space, estimate_disk_bytes
@@ -38,6 +39,7 @@ from decentral.launch.run_folder.checkpoints import (
 from decentral.launch.run_folder.folder import LOCK_FILE, FolderLock, JobFolder
 from decentral.launch.run_folder.manifest import Job, Manifest, Outcome
 from decentral.launch.user_code.late_files import find_changed_file, read_late_files
+from decentral.launch.user_code.user_modules import named_modules
 from decentral.launch.worker.checkpoint_guard import is_disk_short
 from decentral.notes import Note
 from decentral.system import retry_while_in_use
@@ -89,6 +91,7 @@ class JobScheduler:
         """For each arm, the free disk space that one job needs for its results and checkpoints."""
         self._next_disk_check_s = 0.0
         self._ended: list[tuple[Job, Outcome]] = []
+        self._arms_with_output: set[str] = set()
         self._unwritten: list[tuple[Job, Outcome, float]] = []
         """Ended jobs that are not in the manifest yet, each with its outcome and wall-clock duration."""
         self._next_write_s = 0.0
@@ -246,6 +249,7 @@ class JobScheduler:
         display.job_ended(job.arm.name, job.seed, outcome.state, message)
         self._ended.append((job, outcome))
         self._warn_about_mixed_hardware(job, outcome)
+        self._point_to_output(job)
         if _has_repaired_variances(job):
             display.note_once(str(Note.warning(f'arm "{job.arm.name}": {_REPAIRED_VARIANCES}')))
         if outcome.distrust:
@@ -257,6 +261,15 @@ class JobScheduler:
             self._executor.lacks_hosts or not _can_run_other_jobs(outcome, job)
         ):
             self._waiting.clear()
+
+    def _point_to_output(self, job: Job) -> None:
+        """Say where the printed lines of the user's code are, once for each arm."""
+        if job.arm.name in self._arms_with_output or not named_modules([job.arm]):
+            return
+        for log in list_files(job.folder.log("any").parent, "*.log"):
+            if log.stat().st_size and job.arm.name not in self._arms_with_output:
+                self._arms_with_output.add(job.arm.name)
+                self._display.note(f"what {job.spec.name} has printed is in {log}")
 
     def _queue_restart(self, job: Job, cause: str, rounds: int) -> None:
         """Let ``job`` run again before the jobs that have not started, and record why."""

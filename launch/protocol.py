@@ -429,12 +429,14 @@ class ReadSchedule(NamedTuple):
 class EvaluateModel(NamedTuple):
     """Asks a training process to evaluate a node's model, which is passed in shared memory.
 
-    In a job with n nodes, ``node`` = n stands for the average of the nodes' models.
+    In a job with n nodes, ``node`` = n stands for the average of the nodes' models. The file
+    ``predictor_path`` has the call from ``Node.predict_with``, if there is one.
     """
 
     job: int
     node: int
     final: bool
+    predictor_path: str | None = None
 
 
 class MeasureLeakage(NamedTuple):

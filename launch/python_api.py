@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from itertools import count
 from os import PathLike
 from pathlib import Path
+from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 from decentral.breakpoints import find_breakpoint, skip_breakpoints
@@ -267,7 +268,7 @@ def _choose_executor(
 
 def _find_class_files(value: Any) -> dict[str, str | None]:
     """Find the classes nested in ``value``, and map each class name to the file that defines the class."""
-    if isinstance(value, type):
+    if _has_name(value):
         name = _name_class(value)
         return {name: getattr(sys.modules.get(name.partition(":")[0]), "__file__", None)}
     items = value.values() if isinstance(value, Mapping) else value if isinstance(value, list | tuple) else ()
@@ -292,7 +293,11 @@ def _check_class_files(files: Mapping[str, str | None]) -> None:
             )
 
 
-def _name_class(cls: type) -> str:
+def _has_name(value: object) -> bool:
+    return isinstance(value, type) or (isinstance(value, FunctionType) and value.__name__.isidentifier())
+
+
+def _name_class(cls: Any) -> str:
     """Return the ``module:Class`` name of ``cls``.
 
     A class without such a name, like a task inside a function, becomes a global variable of the script.
@@ -344,7 +349,7 @@ def _convert(value: Any, key: str = "") -> Any:
     Raises:
         ConfigError: an experiment file cannot contain a value of this type.
     """
-    if isinstance(value, type):
+    if _has_name(value):
         return _name_class(value)
     if isinstance(value, Mapping):
         return _convert_table(value, is_sweep=key == "sweep")
@@ -356,5 +361,5 @@ def _convert(value: Any, key: str = "") -> Any:
         return value
     raise ConfigError(
         f"{value!r} is a {type(value).__name__}, which an experiment cannot contain; use a number, text, "
-        "list, dictionary or class"
+        "list, dictionary, class or named function"
     )

@@ -28,6 +28,7 @@ from decentral.launch.content_digest import UnreadableError, content_digest
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.software import list_agent_files
+from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.run_folder.code_copies import UserCode
 from decentral.launch.run_folder.folder import CHECKPOINTS, LOCK_FILE, TUNING
 from decentral.launch.run_folder.input_files import read_input_files, replace_arm_paths
@@ -64,6 +65,7 @@ _REAL_TIME_CAUSE = (
 )
 
 
+@announce_if_slow("hashing the code and the data")
 def assign_identities(
     jobs: Sequence[Job], hosts: HostFacts, note: Callable[[str], None] | None = None
 ) -> list[Job]:

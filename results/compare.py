@@ -26,6 +26,7 @@ import pandas as pd
 
 from decentral.results import metrics, statistics
 from decentral.results.columns import TARGET_COLUMNS, list_columns
+from decentral.results.recorded import average_last_values, list_field_columns
 from decentral.results.run_data import JOB, Run
 from decentral.results.scenarios import group_arms
 from decentral.results.statistics import Estimate, Floats, average_over_seeds
@@ -69,6 +70,7 @@ def build_summary(run: Run) -> pd.DataFrame:
         * In a sweep, the value of each swept key. A key that is also the name of another column gets a
           prefix, as in ``sweep.nodes``.
         * The ``TARGET_ESTIMATES`` of each arm, and the task's other metrics, such as ``test_auc``.
+        * The last values of the recorded fields, such as ``recorded.norm``.
     """
     seeds = summarize_jobs(run).assign(row="seed", n=1)
     arms = compare_arms(run).assign(row="arm")
@@ -86,7 +88,7 @@ def build_summary(run: Run) -> pd.DataFrame:
     table = rows.reindex(columns=columns)
     swept = swept_values(run, table["arm"])
     table = table.assign(**{f"sweep.{key}" if key in table else key: values for key, values in swept.items()})
-    others = [name for name in metrics.list_other_metrics(run) if name != "test_loss"]
+    others = [name for name in _list_custom_results(run) if name != "test_loss"]
     return table.join(rows[[*TARGET_ESTIMATES, *(name + end for name in others for end in ("", "_ci"))]])
 
 
@@ -112,6 +114,8 @@ def summarize_jobs(run: Run) -> pd.DataFrame:
     for extra_columns in (summarize_curves(run), metrics.average_leakage(run)):
         table = table.merge(extra_columns, on=JOB, how="left")
     table["basis"] = table["basis"].fillna(NO_EVALUATION)
+    fields = average_last_values(run)[list_field_columns(run)]
+    table = table.join(fields.where(table["basis"] == FINAL, axis=0) if fields.size else fields)
     stopped = np.array([job.stopped_s is not None for job in run.jobs], dtype=bool)
     table = _mark_stopped(run, table, stopped)
     manifest_wall_s = pd.Series([job.wall_s for job in run.jobs], dtype=np.float64)
@@ -126,7 +130,7 @@ def summarize_jobs(run: Run) -> pd.DataFrame:
 
 def _mark_stopped(run: Run, table: pd.DataFrame, rows: npt.NDArray[np.bool_]) -> pd.DataFrame:
     """Return ``table`` with the basis ``STOPPED`` and without final results in the selected ``rows``."""
-    results = {name: table[name].mask(rows) for name in (*END_RESULTS, *metrics.list_other_metrics(run))}
+    results = {name: table[name].mask(rows) for name in (*END_RESULTS, *_list_custom_results(run))}
     return table.assign(basis=table["basis"].mask(rows, STOPPED), **results) if rows.any() else table
 
 
@@ -175,7 +179,7 @@ def compare_arms(run: Run) -> pd.DataFrame:
         * The ``TARGET_ESTIMATES``, which take the gaps between evaluations into account.
     """
     seeds = summarize_jobs(run)
-    values = [*STATISTICS, *CURVE_STATISTICS, *COSTS, *metrics.LEAKAGE, *metrics.list_other_metrics(run)]
+    values = [*STATISTICS, *CURVE_STATISTICS, *COSTS, *metrics.LEAKAGE, *_list_custom_results(run)]
     counted = select_counted_jobs(run)
     table = average_over_seeds(counted, ["arm"], values)
     groups = counted.groupby("arm", observed=True, sort=True)
@@ -273,13 +277,18 @@ def select_counted_jobs(run: Run) -> pd.DataFrame:
                 }
                 cost |= {"made_per_node": at_last_round["made_bytes"], "delivered_per_node": np.nan}
                 cost["between_hosts_per_node"] = np.nan
-                cost |= dict.fromkeys((*CURVE_STATISTICS, *metrics.LEAKAGE), np.nan)
+                cost |= dict.fromkeys((*CURVE_STATISTICS, *metrics.LEAKAGE, *list_field_columns(run)), np.nan)
                 parts.append(at_last_round.assign(basis=LAST_ROUND, wall_s=np.nan, **cost))
         else:
             parts.append(group[group["bytes_per_node"].notna()])
     table = pd.concat(parts) if parts else seeds.iloc[:0]
     names = [*JOB, "basis", "round", "nodes", "expected", "undefined", "nonfinite"]
-    return table[[*names, *END_RESULTS, *COSTS, *metrics.list_other_metrics(run)]]
+    return table[[*names, *END_RESULTS, *COSTS, *_list_custom_results(run)]]
+
+
+def _list_custom_results(run: Run) -> list[str]:
+    """Return the names of the task's other metrics and of the algorithms' recorded fields."""
+    return [*metrics.list_other_metrics(run), *list_field_columns(run)]
 
 
 def is_comparable(table: pd.DataFrame) -> bool:

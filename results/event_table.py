@@ -23,7 +23,7 @@ RECORDED_COLUMN = "recorded"
 _DTYPES: Mapping[str, Any] = {
     **dict.fromkeys(("seed", "node", "round"), np.int64),
     **dict.fromkeys(("split", "reason", "model_sha256", "outcome"), object),
-    **dict.fromkeys(("final", "instant"), bool),
+    **dict.fromkeys(("final", "instant", "own_evaluation"), bool),
 }
 """The dtypes of the columns that are not float64."""
 _BLOCK_ROWS = 100_000

@@ -26,6 +26,7 @@ from decentral.results.metrics import (
     time_to_target,
     traffic_to_target,
 )
+from decentral.results.own_evaluation import describe_own_evaluation
 from decentral.results.privacy_accountant import summarize_guarantees
 from decentral.results.quantities import (
     DASH,
@@ -82,6 +83,7 @@ def summarize_for_terminal(run: Run) -> TerminalSummary:
         rows = [[cell.text + " *" * (cell.look == "best") for cell in row] for row in sweep_table.rows]
         sentences.append("The table shows the time to the target in seconds." if run.stopped_jobs else "")
     sentences += [describe_local_evaluation(run), describe_server_model(run), *describe_outdated_clients(run)]
+    sentences.append(describe_own_evaluation(run))
     star_meaning = (
         "best result of its arm"
         if sweep_run is run and has_hyperparameters(run)

@@ -20,8 +20,10 @@ from decentral.results.curves import select_curves
 from decentral.results.fairness import list_warnings
 from decentral.results.labels import choose_fonts
 from decentral.results.local_evaluation import describe_local_evaluation
+from decentral.results.own_evaluation import describe_own_evaluation
 from decentral.results.paper_table import TableFormat, format_paper_table
 from decentral.results.read import read_run
+from decentral.results.recorded import list_field_columns
 from decentral.results.run_data import DAMAGED, Run
 from decentral.results.servers import describe_server_model
 from decentral.results.style import (
@@ -72,7 +74,8 @@ class Results:
         return f'{table}\n<p class="{classes}">{escape(note)}</p>' if note else table
 
     def _describe_caveats(self) -> str:
-        notes = [describe_local_evaluation(self.logs), describe_server_model(self.logs)]
+        describers = (describe_local_evaluation, describe_own_evaluation, describe_server_model)
+        notes = [describe(self.logs) for describe in describers]
         return " ".join([*filter(None, notes), *list_warnings(self.logs)])
 
     def _terminal_table(self) -> pd.DataFrame:
@@ -129,7 +132,8 @@ class Results:
               tables show. The columns that end in ``_low`` and ``_high`` hold their confidence intervals.
         """
         table = compare_arms(self.logs).astype({"arm": str}).set_index("arm")
-        names = dict.fromkeys((*list_result_columns(self.logs), *CURVE_STATISTICS, *TARGETS))
+        fields = list_field_columns(self.logs)
+        names = dict.fromkeys((*list_result_columns(self.logs), *CURVE_STATISTICS, *TARGETS, *fields))
         columns = [name for value in names for name in (value, f"{value}_ci") if name in table]
         swept = swept_values(self.logs, table.index)
         table = table.assign(seeds=table["n"], **swept)

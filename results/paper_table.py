@@ -22,8 +22,10 @@ from decentral.results.compare import (
 from decentral.results.fairness import list_warnings
 from decentral.results.local_evaluation import describe_local_evaluation, is_all_local
 from decentral.results.markup import CODE_POINT, escape_latex, escape_markdown
+from decentral.results.own_evaluation import describe_own_evaluation
 from decentral.results.quantities import NEVER, format_metric_value
-from decentral.results.run_data import DAMAGED, Run
+from decentral.results.recorded import list_field_columns
+from decentral.results.run_data import DAMAGED, RECORDED_PREFIX, Run
 from decentral.results.scenarios import is_scenario
 from decentral.results.servers import describe_server_model
 from decentral.results.statistics import MIN_SEEDS_FOR_CI
@@ -60,7 +62,9 @@ def format_paper_table(run: Run, kind: TableFormat, columns: str | Sequence[str]
     headings = ["Method", *entries, *(_rename_heading(run, heading) for heading, _ in shown.values())]
     caption = [
         *_describe_values(run, compared, shown),
-        *filter(None, [describe_local_evaluation(run), describe_server_model(run)]),
+        *filter(
+            None, [describe_local_evaluation(run), describe_server_model(run), describe_own_evaluation(run)]
+        ),
         *_describe_bold_type(run, ranked, comparable, shown),
         *_describe_target(run, shown),
         *list_warnings(run, for_paper=True),
@@ -79,11 +83,14 @@ def _select_columns(run: Run, compared: pd.DataFrame, names: str | Sequence[str]
     if isinstance(names, str):
         names = names.replace(",", " ").split()
     known = [*TARGET_COLUMNS, *tables.list_result_columns(run), *metrics.list_other_metrics(run)]
+    known += list_field_columns(run)
     available = {name: name for name in tables.build_columns(run, compared, known) if name in known}
     for short_name, column in metrics.find_metric_columns(run).items():
         name = "node_avg" if column == f"test_{run.metric.name}" else column
         if name in available:
             available = dict.fromkeys((short_name, column.removeprefix("test_")), name) | available
+    for name in available.keys() & list_field_columns(run):
+        available.setdefault(name.removeprefix(RECORDED_PREFIX), name)
     for name in names or [""]:
         if name not in available:
             advice = f"choose from {', '.join(available)}"
@@ -153,6 +160,8 @@ def _describe_values(run: Run, compared: pd.DataFrame, shown: _Columns) -> list[
             sentences = [f"Cost of reaching the target {split} {run.metric.title}."]
     if others := [name.removeprefix("test_") for name in shown if name.startswith("test_")]:
         sentences.append(f"The table shows the {when.lower()} {split} {join_with_and(others)}.")
+    if fields := [name.removeprefix(RECORDED_PREFIX) for name in shown if name.startswith(RECORDED_PREFIX)]:
+        sentences.append(f"For {join_with_and(fields)}, the table shows the mean of the nodes' last values.")
     if "node_std" in shown:
         sentences.append("A lower standard deviation (SD) counts as better.")
     counts = sorted(set(compared["n"]) - {0})
@@ -194,7 +203,9 @@ def _describe_bold_type(
         if sweeps.find_sweep_run(run) is run and sweeps.has_hyperparameters(run):
             sentences.append("Between methods, the level is divided by the winner's number of variants.")
         untested = [column.title for column in COLUMNS if column.name in shown and not column.is_tested]
-        untested += [heading for name, (heading, _) in shown.items() if name.startswith("test_")]
+        untested += [
+            heading for name, (heading, _) in shown.items() if name.startswith(("test_", RECORDED_PREFIX))
+        ]
         if untested:
             titles = join_with_and([f"“{_rename_heading(run, title)}”" for title in untested])
             sentences.append(f"No test applies to {titles}.")

@@ -11,7 +11,8 @@ import numpy as np
 
 from decentral.results.columns import COLUMNS
 from decentral.results.metrics import list_other_metrics
-from decentral.results.run_data import Metric, Run
+from decentral.results.recorded import list_field_columns
+from decentral.results.run_data import RECORDED_PREFIX, Metric, Run
 from decentral.results.statistics import MIN_SEEDS_FOR_CI, Floats, confidence_interval, estimate_ratio
 
 DASH, MINUS = "\u2013", "\u2212"
@@ -160,12 +161,14 @@ def build_quantities(metric: Metric) -> dict[str, Quantity]:
 
 
 def build_run_quantities(run: Run) -> dict[str, Quantity]:
-    """Return the formats of ``build_quantities``, followed by those of the run's other metrics."""
+    """Return the formats of ``build_quantities``, followed by those of other metrics and recorded fields."""
     formats = build_quantities(run.metric)
     for name in list_other_metrics(run):
         metric = Metric(name.removeprefix("test_"), None)
         title = f"{metric.title}, mean over nodes{' (%)' * metric.percent}"
         formats[name] = replace(build_quantities(metric)["node_avg"], title=title)
+    for name in list_field_columns(run):
+        formats[name] = Quantity(name.removeprefix(RECORDED_PREFIX), digits=3, nonnegative=False)
     return formats
 
 

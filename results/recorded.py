@@ -14,7 +14,7 @@ import pandas as pd
 
 from decentral.results.forward_fill import forward_fill_in_parts
 from decentral.results.metrics import concat_parts
-from decentral.results.run_data import JOB, NODE, Run
+from decentral.results.run_data import JOB, NODE, RECORDED_PREFIX, Run
 
 _MAX_TIMES = 400
 """The most times at which the curve of an arm is sampled."""
@@ -23,6 +23,23 @@ _MAX_TIMES = 400
 def list_numeric_fields(run: Run) -> list[str]:
     """Return the names of the recorded fields that hold only numbers or Booleans, and so can be averaged."""
     return [name for name, values in run.recorded.items() if values.dtype == np.float64]
+
+
+def list_field_columns(run: Run) -> list[str]:
+    """Return the names that the numeric fields have among the results, such as ``recorded.norm``."""
+    return [RECORDED_PREFIX + name for name in list_numeric_fields(run)]
+
+
+def average_last_values(run: Run) -> pd.DataFrame:
+    """Return each job's mean over nodes of the last value of each field, in the ``list_field_columns``."""
+    table = pd.DataFrame([(job.arm, job.seed) for job in run.jobs], columns=JOB)
+    for name in list_numeric_fields(run):
+        last = (
+            _select_values(run, name).sort_values("round", kind="stable").drop_duplicates(NODE, keep="last")
+        )
+        means = _average_values(last, JOB).rename(columns={"value": RECORDED_PREFIX + name})
+        table = table.merge(means.astype({"arm": object}), on=JOB, how="left")
+    return table
 
 
 def join_rounds(run: Run) -> pd.DataFrame:

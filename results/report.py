@@ -49,6 +49,7 @@ from decentral.results.metrics import (
     LEAKAGE,
     select_final_rows,
 )
+from decentral.results.own_evaluation import describe_own_evaluation
 from decentral.results.quantities import (
     DASH,
     MINUS,
@@ -238,7 +239,7 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
             *list_warnings(run),
             *filter(None, [describe_lack_of_learning(run), tables.describe_stopped_jobs(run)]),
             *filter(None, [describe_local_evaluation(run), describe_server_model(run)]),
-            *filter(None, [tables.describe_evaluation_after_training(run)]),
+            *filter(None, [tables.describe_evaluation_after_training(run), describe_own_evaluation(run)]),
             *(note for note in plan_notes if note not in tcp_estimates),
             *describe_outdated_clients(run),
             *describe_server_traffic(run),

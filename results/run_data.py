@@ -34,7 +34,7 @@ FIELDS: Mapping[str, tuple[str, ...]] = {
     "round": ("node", *_TIMES, "train_s", "wait_s", "train_loss", *COUNTERS, "staleness", "discarded"),
     "evaluation": (
         *("node", *_TIMES, *_EVALUATION_FIELDS, "total_bytes", "made_bytes"),
-        *("trained_loss", "trained_score", "instant"),
+        *("trained_loss", "trained_score", "instant", "own_evaluation"),
     ),
     "end": ("node", *_TIMES, "reason", "model_sha256", *COUNTERS, "noisy_updates"),
     "average": ("round", "time_s", *_EVALUATION_FIELDS, "models", "consensus", "consensus_squared"),

@@ -68,6 +68,7 @@ from decentral.results.quantities import (
     format_ratio,
     format_scaled,
 )
+from decentral.results.recorded import list_field_columns
 from decentral.results.run_data import DROPS, JOB, NODE, NOT_TRUSTWORTHY, Run
 from decentral.results.statistics import MIN_SEEDS_FOR_CI, estimate_sampling_error
 from decentral.results.winners import find_winning_cells
@@ -84,7 +85,9 @@ _RELATIVE_DEVIATIONS = {"mse": math.sqrt(2), "rmse": math.sqrt(1 / 2), "mae": ma
 def list_result_columns(run: Run) -> list[str]:
     """Return the names of the result columns to show: the standard ones and any others that have values."""
     table, always = summarize_jobs(run), {*STATISTICS, "bytes_per_node", "rounds", "time_s", "wall_s"}
-    names = [name for name in build_run_quantities(run) if name != "test_loss"]
+    names = [
+        name for name in build_run_quantities(run) if name not in ("test_loss", *list_field_columns(run))
+    ]
     return [name for name in names if name in always or table[name].notna().any()]
 
 

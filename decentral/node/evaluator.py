@@ -30,6 +30,7 @@ class Evaluator:
 
     * The algorithm calls ``Node.update``, or calls ``Node.apply`` after it has received messages.
     * The node averages with a partner (``Node.ask`` or ``Node.serve``).
+    * The algorithm calls ``Node.predict_with`` in its loop.
     * The algorithm looks into the receive queue and finds no messages.
     * A round ends, and none of the above has happened for ``Schedule.test_after`` rounds.
 
@@ -100,7 +101,13 @@ class Evaluator:
         else:
             x, trained = model.after_training[1], None
         self._node_log.evaluate(
-            self._node.finished, x, trained, final=final, at_ns=at_ns, is_constant=x is not model.whole
+            self._node.finished,
+            x,
+            trained,
+            final=final,
+            at_ns=at_ns,
+            is_constant=x is not model.whole,
+            predictor=model.predictor,
         )
 
     def evaluate_before(self, before_ns: int) -> None:
@@ -156,6 +163,7 @@ class Evaluator:
                 at_ns=at_ns,
                 is_constant=x is not self._model.whole,
                 postpone=True,
+                predictor=self._model.predictor,
             )
 
     def evaluate_next_point(self) -> None:
@@ -198,6 +206,14 @@ class Evaluator:
         self._model.note_average(self._model.x)
         self.has_unused_messages = self._applied_locally = False
         self._averaging = True
+
+    def note_prediction(self) -> None:
+        """Record that the algorithm has chosen the current model for its predictions."""
+        model = self._model
+        model.after_training = model.after_latest_step = None  # This choice replaces ``evaluate.after``.
+        model.is_chosen = True
+        model.note_average(model.x)
+        self._applied_locally = False
 
     def note_applied_update(self) -> None:
         """Record that the algorithm has changed the model with ``Node.apply``.

@@ -21,6 +21,7 @@ Rule: TypeAlias = Callable[[FloatArray, FloatArray], FloatArray]
 
 The function changes the node's model ``x`` in place, and returns the model to send back.
 """
+_OPTIONAL_STATE = {"after_training": None, "predictor": None, "is_chosen": False}
 
 
 class LiveModel(Stateful):
@@ -53,11 +54,14 @@ class LiveModel(Stateful):
         after_latest_step: Such a copy from the current round, which becomes ``after_training`` at its end.
         copies_after_training: Whether to make these copies.
         awaits_update: Whether the node has computed gradients or an update, but has not applied them yet.
+        predictor: The pickled call from ``Node.predict_with``, or None if the model itself predicts.
+        is_chosen: Whether the algorithm chooses the evaluated model with that call.
     """
 
     NOT_SAVED: ClassVar[str] = (
         "whole x statistics fragment_map _before _node _live _start _snapshot _messages _allocate _pool "
-        "averaged after_training after_latest_step copies_after_training awaits_update copies_messages"
+        "averaged after_training after_latest_step copies_after_training awaits_update copies_messages "
+        "predictor _predictor_before is_chosen"
     )
 
     def __init__(
@@ -85,6 +89,9 @@ class LiveModel(Stateful):
         self.copies_after_training = self.awaits_update = False
         # The values of whole, averaged, trained and after_training at the start of the round.
         self._before: tuple[FloatArray, FloatArray | None, bool, tuple[int, FloatArray] | None] | None = None
+        self.predictor: bytes | None = None
+        self._predictor_before: bytes | None = None
+        self.is_chosen = False
         self._node = node
         self._live: FloatArray | None = None  # During training, the copy on which requests act.
         self._start: FloatArray | None = None  # The model before training, saved at the first request.
@@ -153,7 +160,7 @@ class LiveModel(Stateful):
     def note_training(self) -> None:
         """Record that local training has just changed the model."""
         self.awaits_update = False
-        if self.copies_after_training:
+        if self.copies_after_training and not self.is_chosen:
             self.after_latest_step = copy_vector(self.whole)
 
     def aggregate(
@@ -219,11 +226,14 @@ class LiveModel(Stateful):
         """Save the model, so that ``undo_round`` can restore it if the time limit interrupts the round."""
         self._before = None  # Free the old copy first.
         self._before = self.save_whole(), self.averaged, self.trained, self.after_training
+        self._predictor_before = self.predictor
 
     def would_undo_evaluated_model(self) -> bool:
         """Return whether ``undo_round`` would change ``for_evaluation``."""
         if self._before is None:
             return False
+        if self.predictor is not self._predictor_before:
+            return True
         whole, averaged, _, _ = self._before
         return not have_equal_bits(self.for_evaluation, whole if averaged is None else averaged)
 
@@ -231,17 +241,19 @@ class LiveModel(Stateful):
         """Restore the model that ``begin_round`` saved, if there is one."""
         if self._before is not None:
             self.whole[:], self.averaged, self.trained, self.after_training = self._before
+            self.predictor = self._predictor_before
             self.clear_cache()
 
     def state(self) -> dict[str, Any]:
-        """Return the state for a checkpoint. It contains ``after_training`` only if there is such a model."""
-        optional = {} if self.after_training is None else {"after_training": self.after_training}
+        """Return the state for a checkpoint. The ``_OPTIONAL_STATE`` appears only if it is set."""
+        optional = {name: getattr(self, name) for name in _OPTIONAL_STATE if getattr(self, name)}
         return super().state() | {"averaged": self.averaged} | optional
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load the result of ``state``."""
         required = dict(state)
-        self.after_training = required.pop("after_training", None)
+        for name, default in _OPTIONAL_STATE.items():
+            setattr(self, name, required.pop(name, default))
         self.averaged = required.pop("averaged")
         super().restore(required)
 

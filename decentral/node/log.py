@@ -22,10 +22,13 @@ from decentral.training.interfaces import Scores
 class Evaluation(Protocol):
     """Computes the metrics of a model. The computation takes no time on the job's clock."""
 
-    def evaluate(self, x: FloatArray, *, final: bool) -> tuple[Scores, dict[str, Value]]:
+    def evaluate(
+        self, x: FloatArray, *, final: bool, predictor: bytes | None = None
+    ) -> tuple[Scores, dict[str, Value]]:
         """Return the metrics of the model ``x``, and further fields to log with them.
 
         If ``final`` is true, all test samples are used. Otherwise, only a fixed subset of them is used.
+        ``predictor`` is the call from ``Node.predict_with``, and is passed only if there is one.
         """
 
 
@@ -144,6 +147,7 @@ class NodeLog:
         at_ns: int | None = None,
         is_constant: bool = False,
         postpone: bool = False,
+        predictor: bytes | None = None,
     ) -> None:
         """Evaluate the node's model and log its metrics, while the node's clock is paused.
 
@@ -159,6 +163,7 @@ class NodeLog:
             is_constant: Whether ``x`` will never change, so that it needs no copy.
             postpone: Whether to compute the metrics in the next call of ``flush``. The observer still gets
                 the model at once, because a resumed node must send everything in the recorded order.
+            predictor: The call from ``Node.predict_with``, if the model does not predict by itself.
         """
         if self._evaluation is None:
             return
@@ -175,7 +180,12 @@ class NodeLog:
                 "total_bytes": self._communicator.totals.sent_bytes,
                 "made_bytes": self._traffic.made_bytes,
             }
-            self._postponed.append(partial(self._log_evaluation, snapshot, trained_model, position, fields))
+            evaluate = partial(self._evaluation.evaluate, final=final)
+            if predictor is not None:
+                evaluate = partial(evaluate, predictor=predictor)
+                fields["own_evaluation"] = True
+            line = partial(self._log_evaluation, evaluate, snapshot, trained_model, position, fields)
+            self._postponed.append(line)
             if not postpone:
                 self.flush()
             start_ns = time.perf_counter_ns()
@@ -184,6 +194,7 @@ class NodeLog:
 
     def _log_evaluation(
         self,
+        evaluate: Callable[[FloatArray], tuple[Scores, dict[str, Value]]],
         snapshot: Message,
         trained_model: FloatArray | None,
         position: Mapping[str, Value],
@@ -194,10 +205,10 @@ class NodeLog:
             return
         start_ns = time.perf_counter_ns()
         final = snapshot.kind is Kind.FINAL
-        metrics, extra_fields = self._evaluation.evaluate(snapshot.values, final=final)
+        metrics, extra_fields = evaluate(snapshot.values)
         metric_fields = {f"test_{name}": value for name, value in metrics.items()}
         if trained_model is not None:
-            trained_metrics, _ = self._evaluation.evaluate(trained_model, final=final)
+            trained_metrics, _ = evaluate(trained_model)
             metric_fields |= {f"trained_{name}": value for name, value in trained_metrics.items()}
         self._recorder.write("evaluation", **position, **extra_fields, **fields, **metric_fields)
         occasion = "instant" if fields["instant"] else "round"

@@ -121,11 +121,21 @@ class UserFunctions:
             self._has_loss = loss is not None
         return 1 if cost == 1 else _convert_cost(cost)
 
+    def prepare_prediction(self, function: Callable[..., Any], arguments: Mapping[str, Any]) -> bytes | None:
+        """Return the call with which the node predicts. A job that trains nothing only tries it."""
+        host = self._get_host()
+        call = self._dump(FunctionCall(function, arguments))
+        if not hasattr(host, "try_prediction"):
+            return call
+        host.try_prediction(call)
+        return None
+
     def _get_host(self) -> FunctionHost:
         if self._host is None:
             raise RunFailed(
-                "node.compute(), node.samples(), node.public_samples() and node.train(loss=...) need "
-                "PyTorch; add `uses_torch: ClassVar[bool] = True` to the algorithm's class"
+                "node.compute(), node.predict_with(), node.samples(), node.public_samples() and "
+                "node.train(loss=...) need PyTorch; "
+                "add `uses_torch: ClassVar[bool] = True` to the algorithm's class"
             )
         return self._host
 

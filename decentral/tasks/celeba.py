@@ -20,6 +20,7 @@ from decentral import AnyArray
 from decentral.data.storage import ChunkedArray, hash_file_metadata, load_cached_arrays
 from decentral.errors import DataError, format_toml_value
 from decentral.tasks.convnet import ConvNet
+from decentral.tasks.images import normalize
 from decentral.tasks.leaf import LeafTask, labels_and_groups
 from decentral.training.batches import splits_from_arrays
 from decentral.training.interfaces import Split
@@ -53,6 +54,11 @@ class Celeba(LeafTask):
     @property
     def _net(self) -> ConvNet:
         return ConvNet(_SIDE, channels=(3, 32, 32, 32, 32), widths=(2,), kernel=3)
+
+    @staticmethod
+    def normalize(batch: torch.Tensor) -> torch.Tensor:
+        """Scale stored images to [-1, 1] for a custom model."""
+        return normalize(batch)
 
     def check(self) -> None:
         """Raise ``DataError`` unless the JSON files and the folder of the images exist."""

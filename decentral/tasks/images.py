@@ -314,6 +314,7 @@ class Digits(PartlyExchanged):
     A fifth of every class is held out as the test set, which is the same in every run.
     """
 
+    hints: ClassVar[dict[str, str]] = {"model": 'remove it, or name your own function as "my_model:make"'}
     metric: ClassVar[Metric] = Metric("acc", higher_is_better=True)
 
     def check(self) -> None:

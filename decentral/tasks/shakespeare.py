@@ -275,8 +275,14 @@ _EMBEDDING, _HIDDEN, _LAYERS = 8, 256, 2
 _EVALUATION_BATCH = 256  # two layers' activations take 84 MB
 _FILES = {"plays": "*.txt", "leaf": "all_data*.json"}
 _HINTS = {
-    "plays": "put one text file per play there, with an ACT I line and ROLE<tab>speech lines",
-    "leaf": "put the output of LEAF's shakespeare preprocessing there (train and test, or all_data)",
+    "plays": (
+        "put the plays there, with an ACT I line and ROLE<tab>speech lines. Apache Beam publishes this "
+        "edition (Moby Shakespeare) as gs://apache-beam-samples/shakespeare/*.txt (docs/guides/datasets.md)"
+    ),
+    "leaf": (
+        "run data/shakespeare/preprocess.sh of https://github.com/TalwalkarLab/leaf, and put its output "
+        "there (train and test, or all_data)"
+    ),
 }
 
 
@@ -319,6 +325,10 @@ class Shakespeare(PartlyExchanged):
     def check(self) -> None:
         """Raise ``DataError`` unless the data folder has Shakespeare files in the configured ``format``."""
         self._files()
+
+    def fetch(self) -> Path:
+        """Return the folder of the files. If they are missing, raise ``DataError`` with their source."""
+        return self._files()[0]
 
     def parameters(self) -> Shapes:
         """Return the parameter shapes in torch's order: embedding, two LSTM layers, linear layer."""

@@ -100,6 +100,33 @@ class FunctionRunner:
             if self.on_gradients is not None:
                 self.on_gradients(arguments, unpickler.memo.copy().values())
 
+    @contextmanager
+    def bind_predictor(self, call: bytes, vector: FloatArray) -> Iterator[Prepare]:
+        """Yield the predictions of a pickled ``FunctionCall`` as a function of a batch of inputs."""
+        function, arguments, *_ = FunctionCall(*pickle.loads(call))
+        sample_shape: tuple[int, ...] | None = None
+
+        def predict(inputs: torch.Tensor) -> torch.Tensor:
+            nonlocal sample_shape
+            with self.get_model(0).device_scope():
+                if sample_shape is None:
+                    sample_shape = tuple(module(inputs).shape[1:])
+                outputs = function(module, inputs, **arguments)
+            expected = (len(inputs), *sample_shape)
+            if not isinstance(outputs, torch.Tensor) or outputs.shape != expected:
+                found = f"shape {tuple(outputs.shape)}" if hasattr(outputs, "shape") else repr(outputs)
+                raise RunFailed(
+                    f"the function of node.predict_with() returned {found:.60}; return a tensor of shape "
+                    f"{expected} as the model does, for example with a score for each class"
+                )
+            return outputs.detach().float()
+
+        with ExitStack() as stack:
+            lend = partial(self._lend_module, stack, count(), 0)
+            module = lend(vector)
+            arguments = tree_map(partial(self._convert_argument, lend), arguments)
+            yield predict
+
     def _lend_module(
         self, stack: ExitStack, numbers: Iterator[int], seed: int, vector: FloatArray
     ) -> torch.nn.Module:

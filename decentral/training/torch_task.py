@@ -124,6 +124,7 @@ class LoadedTorchTask(TaskOperations):
     compiled: bool = True
     exchanged_state: StateExchangingTask | None = None
     torch_order: bool = False
+    _predictor: Prepare | None = None
 
     def __init__(
         self,
@@ -202,6 +203,10 @@ class LoadedTorchTask(TaskOperations):
     def stored_splits(self) -> tuple[DataSplit, ...]:
         """The training and test samples."""
         return self._splits["train"], self._splits["test"]
+
+    def get_transforms(self) -> tuple[Prepare, Prepare | None]:
+        """Return the functions that prepare and augment a batch of stored inputs."""
+        return self._prepare, self._augment
 
     @property
     def has_classes(self) -> bool:
@@ -664,6 +669,16 @@ class LoadedTorchTask(TaskOperations):
 
         return Snapshot(self._metrics)
 
+    @contextmanager
+    def predicting_with(self, functions: FunctionRunner, call: bytes, x: FloatArray) -> Iterator[None]:
+        """Let the evaluations in the block predict with the algorithm's function, which gets the model x."""
+        with functions.bind_predictor(call, x) as predictor:
+            self._predictor = predictor
+            try:
+                yield
+            finally:
+                self._predictor = None
+
     def evaluate(self, x: FloatArray, split: Split, rows: IntArray | None = None) -> Scores:
         """Evaluate the parameter vector ``x`` on ``split``, and return the ``loss`` and the metrics by name.
 
@@ -735,7 +750,7 @@ class LoadedTorchTask(TaskOperations):
         available, and PyTorch otherwise.
         """
         model_values = x if self.exchanged_state is None else np.delete(x, self.exchanged_state.state_slice)
-        compiled = self._compiled_module
+        compiled = self._compiled_module if self._predictor is None else None
         if compiled is not None and self.torch_order:
             model_values = to_stored_order(x, self._shapes)
         if compiled is None or not compiled.accepts(model_values, samples.inputs):
@@ -764,9 +779,10 @@ class LoadedTorchTask(TaskOperations):
         import torch
 
         batch = self.choose_evaluation_batch(self._device)
+        forward = self._predictor or self._flat_model.forward
         with module_mode(self._flat_model.module, training=False):
             for start in range(0, len(positions), batch):
                 chosen = positions[start : start + batch]
                 inputs = self._prepare(torch.from_numpy(samples.inputs[chosen]).to(self._device))
-                yield self._flat_model.forward(inputs).cpu(), torch.from_numpy(samples.labels[chosen])
+                yield forward(inputs).cpu(), torch.from_numpy(samples.labels[chosen])
         self._flat_model.check_state()

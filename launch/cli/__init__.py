@@ -6,6 +6,7 @@ Each command imports its dependencies when it runs, so that ``--help`` and ``dec
 from __future__ import annotations
 
 import gc
+from collections.abc import Callable
 from typing import Annotated
 
 import typer
@@ -14,6 +15,7 @@ from decentral.installed import docs_page_path
 from decentral.launch.cli import (
     convert_command,
     monitor_commands,
+    new_command,
     plan_commands,
     repeat_command,
     run_commands,
@@ -25,30 +27,36 @@ app = typer.Typer(
     help="Emulate decentralized learning, with one process per node.",
     epilog=f"The manual is in {docs_page_path('')}",
     no_args_is_help=True,
+    context_settings={"help_option_names": ["-h", "--help"]},
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
 )
 
 # The commands appear in ``decentral --help`` in this order.
-app.command("run")(run_commands.run)
-app.command("resume")(run_commands.resume)
-app.command("repeat")(repeat_command.repeat)
-app.command("validate")(plan_commands.validate)
-app.command("doctor")(plan_commands.doctor)
-app.command("list")(tool_commands.list_)
-app.command("help")(tool_commands.help_)
-app.command("report")(tool_commands.report)
-app.command("theory")(tool_commands.theory)
-app.command("download")(tool_commands.download)
+_COMMANDS: dict[str, Callable[..., None]] = {
+    "new": new_command.new,
+    "run": run_commands.run,
+    "resume": run_commands.resume,
+    "repeat": repeat_command.repeat,
+    "validate": plan_commands.validate,
+    "doctor": plan_commands.doctor,
+    "list": tool_commands.list_,
+    "help": tool_commands.help_,
+    "report": tool_commands.report,
+    "theory": tool_commands.theory,
+    "download": tool_commands.download,
+    "convert": convert_command.convert,
+    "runs": monitor_commands.runs,
+    "status": monitor_commands.status,
+    "logs": monitor_commands.logs,
+    "stop": monitor_commands.stop,
+}
 # DecentralizePy writes its long flags with underscores.
-app.command("convert", context_settings={"token_normalize_func": lambda flag: flag.replace("_", "-")})(
-    convert_command.convert
-)
-app.command("runs")(monitor_commands.runs)
-app.command("status")(monitor_commands.status)
-app.command("logs")(monitor_commands.logs)
-app.command("stop")(monitor_commands.stop)
+_CONTEXTS = {"convert": {"token_normalize_func": lambda flag: flag.replace("_", "-")}}
+for _name, _command in _COMMANDS.items():
+    _summary = (_command.__doc__ or "").partition("\n")[0]  # By default, a long summary is cut off.
+    app.command(_name, short_help=_summary, context_settings=_CONTEXTS.get(_name))(_command)
 
 
 def _print_version(requested: bool) -> None:

@@ -12,6 +12,7 @@ from decentral.installed import RUNS
 from decentral.launch.cli.options import OptionalRunArgument, OutOption
 from decentral.launch.cli.output import (
     describe_resume_point,
+    echo,
     format_resume_command,
     handle_errors,
     print_table,
@@ -27,7 +28,7 @@ def runs(*, out: OutOption = RUNS) -> None:
     from decentral.launch.progress import watch
 
     print_table(watch.RUNS_HEADER, [*map(watch.format_run_row, watch.list_runs(out))], may_transpose=False)
-    typer.echo(f"The run folders are in {out.absolute()}")
+    echo(f"The run folders are in {out.absolute()}")
 
 
 @handle_errors()
@@ -106,7 +107,7 @@ def stop(
     from decentral.launch.progress import watch
 
     run_status = watch.find_run(run, out)
-    typer.echo(
+    echo(
         f"{run_status.name}: stopping"
         if now
         else f"{run_status.name}: stopping; jobs with unsaved work save a checkpoint first",
@@ -120,12 +121,12 @@ def _show_status(run_status: RunStatus, *, err: bool = False) -> None:
     from decentral.launch.progress.watch import status_lines
 
     for line in status_lines(run_status):
-        typer.echo(line, err=err)
+        echo(line, err=err)
     options = run_status.manifest.get("resume_options", [] if run_status.detached is None else ["--detach"])
     if run_status.life == "ended" and (command := format_resume_command(run_status.run, options)) is not None:
-        typer.echo(f"  next     {describe_resume_point(run_status.run)}", err=err)
+        echo(f"  next     {describe_resume_point(run_status.run)}", err=err)
         if "resume_options" not in run_status.manifest:  # Earlier releases did not record them.
             is_remote = any(host.get("remote") for host in run_status.hosts)
             missing = "--hosts, --spread, --cores and --memory" if is_remote else "--cores and --memory"
-            typer.echo(f"  note     if the run had {missing}, add them to the following command", err=err)
+            echo(f"  note     if the run had {missing}, add them to the following command", err=err)
         typer.echo(f"  resume   {command}", err=err)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import shutil
 import sys
 import textwrap
@@ -20,6 +21,24 @@ if TYPE_CHECKING:
     from decentral.results.headline import TerminalSummary
 
 
+def echo(message: object, *, err: bool = False) -> None:
+    """Print ``message``. In a terminal, which would break lines within words, wrap it at spaces."""
+    text = str(message)
+    if (stream := sys.stderr if err else sys.stdout) is not None and stream.isatty():
+        text = "\n".join(map(_wrap, text.split("\n")))
+    typer.echo(text, err=err)
+
+
+def _wrap(line: str) -> str:
+    """Wrap ``line``. An indented line continues below its second column, or else below its start."""
+    width = shutil.get_terminal_size().columns
+    start = re.match(r"( +\S+ {2,}| *)", line)
+    indent = " " * min(start.end() if start else 0, width // 2)
+    return textwrap.fill(
+        line, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )
+
+
 @contextmanager
 def handle_errors() -> Iterator[None]:
     """Convert an expected error into a message on standard error and an exit code.
@@ -34,10 +53,11 @@ def handle_errors() -> Iterator[None]:
     except MemoryError as error:
         cause = f" ({error})" if str(error) else ""
         advice = "use fewer nodes, fewer fragments or a smaller model (docs/reference/limits.md)"
-        typer.echo(f"decentral: this machine ran out of memory{cause}; {advice}", err=True)
+        echo(f"decentral: this machine ran out of memory{cause}; {advice}", err=True)
         raise typer.Exit(PreflightError.exit_code) from None
     except DecentralError as error:
-        for line in (f"decentral: {error}", *getattr(error, "__notes__", ())):
+        echo(f"decentral: {error}", err=True)
+        for line in getattr(error, "__notes__", ()):  # A note may be a command, which must stay on one line.
             typer.echo(line, err=True)
         raise typer.Exit(error.exit_code) from None
 
@@ -86,7 +106,8 @@ def ignore_output_errors() -> Iterator[None]:
 def print_table(header: Sequence[str], rows: Sequence[Sequence[str]], *, may_transpose: bool = True) -> None:
     """Print a table to standard output.
 
-    If the table is wider than the terminal and ``may_transpose`` is true, it is printed transposed.
+    If the table is wider than the terminal and ``may_transpose`` is true, it is printed transposed. If it
+    is still too wide, each row becomes a paragraph.
     """
     from rich.box import SIMPLE_HEAD
     from rich.console import Console
@@ -95,36 +116,44 @@ def print_table(header: Sequence[str], rows: Sequence[Sequence[str]], *, may_tra
 
     console = Console(highlight=False)
     unlimited_width = console.options.update_width(10_000)
-    for lines in ([header, *rows], list(zip(header, *rows, strict=True))):
+    for lines in ([header, *rows], list(zip(header, *rows, strict=True)))[: 1 + may_transpose]:
         table = Table(box=SIMPLE_HEAD, pad_edge=False)
         for title in lines[0]:
             table.add_column(Text(title))
         for line in lines[1:]:
             table.add_row(*map(Text, line))  # Text prevents rich from reading square brackets as markup
         table_width = console.measure(table, options=unlimited_width).maximum
-        if table_width <= console.width or not console.is_terminal or not may_transpose:
-            break
-    console.width = max(console.width, table_width)
-    console.print(table)
+        if table_width <= console.width or not console.is_terminal:
+            console.width = max(console.width, table_width)
+            console.print(table)
+            return
+    for first, *cells in rows:
+        echo(first)
+        echo(
+            "    "
+            + "; ".join(f"{title}: {cell}" for title, cell in zip(header[1:], cells, strict=True) if cell)
+        )
 
 
 def show_comparison(folder: Path) -> None:
     """Read the run in ``folder`` and print the table that compares its arms."""
+    from decentral.files.atomic_write import write_atomically
+    from decentral.results.compare import build_summary
+    from decentral.results.csv_text import format_csv
     from decentral.results.headline import summarize_for_terminal
     from decentral.results.read import read_run
 
-    show_summary(folder, summarize_for_terminal(read_run(folder)))
+    run = read_run(folder)
+    if run.complete:  # ``decentral runs`` takes the result from this file.
+        write_atomically(folder / "summary.csv", format_csv(build_summary(run)).encode())
+    show_summary(folder, summarize_for_terminal(run))
 
 
 def show_summary(folder: Path, summary: TerminalSummary) -> None:
     """Print the comparison of a run's arms, then the path of the report or the command to write it."""
     headings, rows, answer = summary
     print_table(headings, rows)
-    if sys.stdout.isatty():  # A terminal would break the lines within words.
-        width = shutil.get_terminal_size().columns
-        wrapper = textwrap.TextWrapper(width, break_long_words=False, break_on_hyphens=False)
-        answer = "\n".join(map(wrapper.fill, answer.split("\n")))
-    typer.echo(answer)
+    echo(answer)
     report_path = folder / "report.html"
     if report_path.exists():
         typer.echo(f"report: {report_path}")

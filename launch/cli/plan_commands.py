@@ -17,7 +17,7 @@ import typer
 from decentral import system
 from decentral.errors import ConfigError, PreflightError
 from decentral.launch.cli.options import HOST_OPTIONS, load_chosen_hosts, load_study, with_run_options
-from decentral.launch.cli.output import handle_errors, print_table
+from decentral.launch.cli.output import echo, handle_errors, print_table
 from decentral.notes import Note
 
 if TYPE_CHECKING:
@@ -80,35 +80,35 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     if hosts is not None:
         hosts = hosts.limit(params["cores"], params["memory"])
         check_hosts(study.jobs, hosts, params["spread"], inline=executor == "inline")
-    typer.echo(_format_title(study.experiment))
+    echo(_format_title(study.experiment))
     print_table(PLAN_HEADER, plan_rows(representative_jobs(study)))
-    typer.echo(PLAN_LEGEND)
+    echo(PLAN_LEGEND)
     if not all(run.world.synchronous for run in study.first_jobs):
-        typer.echo(
+        echo(
             "Asynchronous arms send less than they enqueue if links are busy. To see how much they send, "
             "use decentral run --dry-run --predict."
         )
     network_lines = [*describe_networks(representative_jobs(study)), *estimate_tcp_effect(study.first_jobs)]
     for line in network_lines + describe_privacy(representative_jobs(study)):
-        typer.echo(line)
+        echo(line)
     if gaps := describe_spectral_gaps(representative_jobs(study)):
-        typer.echo(f"spectral gap: {gaps}")
+        echo(f"spectral gap: {gaps}")
     for line in describe_unequal_grids(study.experiment.resolved()):
-        typer.echo(f"{line}.")
+        echo(f"{line}.")
     engines = choose_engines(study.jobs)
     for line in describe_engines(study.jobs, engines):
-        typer.echo(line)
+        echo(line)
     for line in (*describe_default_executor(hosts), describe_processes(study, executor)):
-        typer.echo(line)
+        echo(line)
     study = replace(study, jobs=measure_footprints(study.jobs, engines))
     inline = executor == "inline"
     memory_warnings = []
     for line in describe_gpu_memory(study.jobs):
-        typer.echo(line)
+        echo(line)
     if hosts is None:
         facts = limit_facts(system.collect_local_facts(RUNS), params["cores"], parse_memory(params["memory"]))
         for line in describe_memory(study.jobs, facts, inline=inline):
-            typer.echo(line)
+            echo(line)
         memory_warnings = warn_about_memory(study.jobs, facts, inline=inline)
         host_cores = [facts["cores"]]
     else:
@@ -129,8 +129,15 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         *note_unknown_activations(study.jobs),
         *memory_warnings,
     ]
+    _show_verdict(study, notes)
+
+
+def _show_verdict(study: Study, notes: Sequence[Note | str]) -> None:
     for note in notes:
-        typer.echo(note)
+        echo(note)
+    count = sum(isinstance(note, Note) and note.level == "warning" for note in notes)
+    remark = f", but read the warning{'s' * (count > 1)} above" if count else ""
+    echo(f"The experiment {study.experiment.name} is valid{remark}.")
 
 
 def _describe_reuse(
@@ -173,12 +180,12 @@ def _show_hosts(
 
     specs = representative_jobs(study)
     if len(hosts.hosts) > 1:
-        typer.echo(choice.describe(len(study.jobs)))
+        echo(choice.describe(len(study.jobs)))
     for title, header, rows in host_tables(specs, hosts, choice.whole_job_hosts, cores, inline=inline):
-        typer.echo(f"\n{title}")
+        echo(f"\n{title}")
         print_table(header, rows)
     for note in host_notes(specs, hosts, cores):
-        typer.echo(note)
+        echo(note)
 
 
 def show_prediction(study: Study, rounds: int | None, *, every_seed: bool) -> None:
@@ -192,11 +199,11 @@ def show_prediction(study: Study, rounds: int | None, *, every_seed: bool) -> No
         representative_jobs(study, every_seed=every_seed), rounds or DEFAULT_ROUNDS, make_display(sys.stderr)
     )
     elapsed_s = time.monotonic() - start_s
-    typer.echo(_format_title(study.experiment))
+    echo(_format_title(study.experiment))
     for title, header, rows in prediction_tables(prediction):
-        typer.echo(f"\n{title}")
+        echo(f"\n{title}")
         print_table(header, rows)
-    typer.echo(f"{prediction_notes(prediction)}\npredicted in {elapsed_s:.1f} s")
+    echo(f"{prediction_notes(prediction)}\npredicted in {elapsed_s:.1f} s")
 
 
 def _format_title(experiment: Experiment) -> str:
@@ -252,7 +259,7 @@ def doctor(
         _check_reference_results()
         _show_gpus(study, {"localhost": check_gpus()})
     where = "this machine" if hosts is None else f"these {len(hosts.hosts)} hosts"
-    typer.echo(f"all checks passed: {study.experiment.name} can run on {where}")
+    echo(f"all checks passed: {study.experiment.name} can run on {where}")
 
 
 def _examine_for_inline_jobs(study: Study) -> None:
@@ -271,11 +278,11 @@ def _check_reference_results() -> None:
     """Run the reference experiment, and print how it ran and whether it gave the stored results."""
     from decentral.launch.hosts import doctor, reference_run
 
-    typer.echo("running a tiny experiment to compare it with the reference results", err=True)
+    echo("running a tiny experiment to compare it with the reference results", err=True)
     run = reference_run.run_reference()
-    typer.echo("\n".join(["", *doctor.describe_abilities(run.executor, compiled=run.compiled)]))
+    echo("\n".join(["", *doctor.describe_abilities(run.executor, compiled=run.compiled)]))
     print_table(reference_run.STAGES_HEADER, [*reference_run.compare_stages(run.results).items()])
-    typer.echo("\n".join(reference_run.explain_results(run)))
+    echo("\n".join(reference_run.explain_results(run)))
 
 
 def _show_gpus(study: Study, results: Mapping[str, Sequence[GpuResult] | None]) -> None:
@@ -286,7 +293,7 @@ def _show_gpus(study: Study, results: Mapping[str, Sequence[GpuResult] | None]) 
     if rows := gpu_rows(checked):
         print_table(GPUS_HEADER, rows)
     if unchecked := ", ".join(sorted(results.keys() - checked.keys())):
-        typer.echo(f"the GPUs of {unchecked} can be checked after a run has copied the software there")
+        echo(f"the GPUs of {unchecked} can be checked after a run has copied the software there")
     if problems := [*find_gpu_problems(checked, {job.arm.train.device for job in study.jobs})]:
         raise PreflightError("\n".join([f"{study.experiment.name} cannot train on these GPUs:", *problems]))
 
@@ -334,11 +341,11 @@ def _examine_hosts(
     if findings.measurements:
         print_table(doctor.ROUTES_HEADER, doctor.route_rows(findings))
     for note in doctor.format_notes(findings):
-        typer.echo(note)
+        echo(note)
     unknown = None if write_network is None else measured_network.find_failure(findings)
     if write_network is not None and unknown is None:
         measured_network.write_network_file(write_network, findings, hosts)
-        typer.echo(f"Saved the measured network to {write_network}. To emulate it, run an experiment with")
+        echo(f"Saved the measured network to {write_network}. To emulate it, run an experiment with")
         typer.echo(f"--set {shlex.quote(measured_network.format_setting(write_network))}")
     try:
         problems = list(doctor.find_problems(findings, hosts, study.jobs, data_is_sent=send_data))
@@ -356,4 +363,4 @@ def _examine_hosts(
     )
     _show_hosts(study, hosts, choice, {name: facts["cores"] for name, facts in findings.facts.items()})
     if task := doctor.find_task_with_download(study.jobs):
-        typer.echo(f"the data folders for {task} exist, but their contents were not checked")
+        echo(f"the data folders for {task} exist, but their contents were not checked")

@@ -19,7 +19,7 @@ from decentral.launch.cli.options import (
     load_chosen_hosts,
     with_run_options,
 )
-from decentral.launch.cli.output import handle_errors, ignore_output_errors, program_command
+from decentral.launch.cli.output import echo, handle_errors, ignore_output_errors, program_command
 from decentral.launch.cli.run_commands import launch
 from decentral.shell import format_command
 
@@ -69,7 +69,7 @@ def repeat(
     if executor is None:
         executor, note = adapt_executor(manifest.get("executor", "processes"), hosts)
         if note is not None:
-            typer.echo(note, err=True)
+            echo(note, err=True)
     params = {**context.params, "executor": executor}
     if (manifest.get("code") or {}).get("script") and (hosts is not None or params["executor"] != "inline"):
         message = "the run uses a class from a script, which other processes cannot import; remove the option"
@@ -82,7 +82,7 @@ def repeat(
             error.add_note("To compare the finished jobs, use this command:")
             error.add_note(format_command(words))
         raise
-    typer.echo(f"repetition: {repetition}")
+    echo(f"repetition: {repetition}")
     _show_verdict(compare_repetition(original, repetition))
 
 
@@ -95,18 +95,18 @@ def _show_verdict(comparison: Comparison) -> None:
     """
     counts, total = Counter(job.verdict for job in comparison.jobs), len(comparison.jobs)
     if total and counts["identical"] == total:
-        typer.echo(f"The results are identical: {total} of {total} jobs have the same models and logs.")
+        echo(f"The results are identical: {total} of {total} jobs have the same models and logs.")
         return
     for verdict in ("different", "not comparable"):
         jobs = [job for job in comparison.jobs if job.verdict == verdict]
         for job in jobs[:_LISTED_JOBS]:
-            typer.echo("\n  ".join([f"{job.job}: {verdict}", *job.details]))
+            echo("\n  ".join([f"{job.job}: {verdict}", *job.details]))
         if more := jobs[_LISTED_JOBS:]:
-            typer.echo(f"also {verdict}: {', '.join(job.job for job in more)}")
+            echo(f"also {verdict}: {', '.join(job.job for job in more)}")
     if comparison.setup:
-        typer.echo("\n  ".join(["The set-ups differ:", *comparison.setup]))
+        echo("\n  ".join(["The set-ups differ:", *comparison.setup]))
     elif counts["different"]:
-        typer.echo(
+        echo(
             "No difference was found in the versions, the commit, the CPU or the data. Check whether your "
             "code uses unseeded random numbers, the clock, environment variables or other files."
         )

@@ -11,7 +11,7 @@ import typer
 from decentral.errors import ConfigError
 from decentral.installed import LINKED_PARENT, RUNS
 from decentral.launch.cli.options import OutOption, RequiredRunArgument, with_run_options
-from decentral.launch.cli.output import handle_errors, print_table, show_summary
+from decentral.launch.cli.output import echo, handle_errors, print_table, show_summary
 
 
 @handle_errors()
@@ -20,11 +20,11 @@ def list_() -> None:
     from decentral.launch.plan.plan import list_built_ins
 
     for number, (title, entries) in enumerate(list_built_ins().items()):
-        typer.echo(f"{chr(10) if number else ''}{title}")
+        echo(f"{chr(10) if number else ''}{title}")
         width = max(map(len, entries), default=0)
         for name, description in entries.items():
-            typer.echo(f"  {name:{width}}  {description}".rstrip())
-    typer.echo(
+            echo(f"  {name:{width}}  {description}".rstrip())
+    echo(
         "\nUse decentral help NAME to see the settings of an algorithm, topology, network, task or "
         f"partition.\nUse decentral runs to list your runs. The docs/ folder is in {LINKED_PARENT}"
     )
@@ -50,12 +50,12 @@ def help_(
         return
     is_command = key in getattr(root.command, "commands", ())
     try:
-        typer.echo(explain_key(key))
+        echo(explain_key(key))
     except ConfigError:
         if not is_command:
             raise
     if is_command:
-        typer.echo(f"For the options of the {key} command, use decentral {key} --help")
+        echo(f"For the options of the {key} command, use decentral {key} --help")
 
 
 @handle_errors()
@@ -123,12 +123,12 @@ def report(
         raise ConfigError("--decentralizepy exports one run as it is; remove other runs and options")
     report_folder = save_report(run, figures) if figures or not table else run.folder
     if table and figures:
-        typer.echo(f"figures: {report_folder / 'figures'}", err=True)
+        echo(f"figures: {report_folder / 'figures'}", err=True)
     if decentralizepy is not None:
         from decentral.results.export import export_decentralizepy
 
         for note in export_decentralizepy(run.folder, decentralizepy):
-            typer.echo(f"export: {note}", err=True)
+            echo(f"export: {note}", err=True)
     if table:
         typer.echo(format_paper_table(run, table, columns))
     else:
@@ -151,7 +151,7 @@ def theory(
     from decentral.results.style import encode_figure
 
     for theorem in evaluate_theorems():
-        typer.echo(theorem.title)
+        echo(theorem.title)
         print_table(["", theorem.x, "theorem", f"measured: {theorem.y}"], format_theorem_rows(theorem))
         if figures is not None:
             path = figures / f"theory_{theorem.name}.svg"
@@ -180,4 +180,4 @@ def download(
     settings: dict[str, Any] = {}
     for text in params["overrides"] or ():
         settings = merge_tables(settings, parse_override(text).table)
-    typer.echo(f"{name}: {registry.build('task', Component(name=name, settings=settings), {}).fetch()}")
+    echo(f"{name}: {registry.build('task', Component(name=name, settings=settings), {}).fetch()}")

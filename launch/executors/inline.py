@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
@@ -25,6 +26,7 @@ from decentral.launch.process.exit_diagnosis import ExitDiagnosis, was_killed
 from decentral.launch.process.forking import Child, fork
 from decentral.launch.process.lifecycle import ProgressTable, flush_output, gc_disabled
 from decentral.launch.process.signals import Interruption
+from decentral.launch.process.spawning import Printed, forward_output, is_above_display
 from decentral.launch.process.torch_children import can_fork_torch
 from decentral.launch.progress.display import Progress
 from decentral.launch.protocol import Evaluated, Note
@@ -102,6 +104,9 @@ class InlineExecutor(Executor):
         table = ProgressTable(job.arm.nodes)
 
         def body(channel: Channel[_JobMessage, _JobMessage]) -> None:
+            for name in ("stdout", "stderr"):
+                if is_above_display(getattr(sys, name)):  # Only the launcher may draw there.
+                    forward_output(name, channel.send)
             with Interruption(counts_once=True).installed() as signals:
                 signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
                 outcome = self.run_as_child(job, ProgressReporter(channel.send, table), signals)
@@ -184,7 +189,8 @@ class InlineExecutor(Executor):
         Without a ``device``, the job trains on the first device that ``train.device`` allows.
         ``nominal_ns`` is the compute time per round, if another process has measured it.
         """
-        with ExitStack() as logs, skip_breakpoints(), self._reads.record([job.folder.path]):
+        with ExitStack() as logs, ExitStack() as setup_scope, self._reads.record([job.folder.path]):
+            setup_scope.enter_context(skip_breakpoints())
             try:
                 training = job.spec.training
                 resumed = job.resumed
@@ -202,6 +208,7 @@ class InlineExecutor(Executor):
                 )
             except Exception as error:
                 return outcome_from_error(error)
+            setup_scope.close()
             try:
                 with breakpoints:
                     inline_job.run(interruption)
@@ -250,6 +257,8 @@ class InlineExecutor(Executor):
                 display.evaluated(*message)
             case Note(text):
                 display.note_once(text)
+            case Printed():
+                message.show()
             case _JobEnded(outcome):
                 child.kill_and_wait()
                 return outcome
@@ -278,6 +287,6 @@ class _JobEnded(NamedTuple):
     outcome: Outcome
 
 
-_JobMessage: TypeAlias = Evaluated | Note | _JobEnded
+_JobMessage: TypeAlias = Evaluated | Note | Printed | _JobEnded
 _Child: TypeAlias = Child[_JobMessage, _JobMessage]
 _JOB_CODEC = Codec[_JobMessage](_JobMessage)

@@ -188,7 +188,7 @@ class SpawningExecutor(InlineExecutor):
             self._workers[child] = _Worker(device)
             child.send(tuple(self._setup))  # a plain tuple can be read before this module is imported
         worker, training, digest = self._workers[child], job.spec.training, None
-        is_custom = custom_module_name(job.arm.data.name) is not None and not training.untrained
+        is_custom = job.arm.data.has_custom_model and not training.untrained
         if is_custom and training.task_key not in worker.checked_tasks:
             # If the user's task raises an exception, the job will raise it again and report it.
             with suppress(Exception):

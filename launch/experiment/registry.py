@@ -175,16 +175,7 @@ def import_custom_class(key: str, name: str) -> type:
         ConfigError: the module cannot be imported, or has no such class.
     """
     module_name, _, class_name = name.partition(":")
-    try:
-        module = import_module(module_name)
-    except IMPORT_FAILURES as error:
-        cause = f"{type(error).__name__}: {error}".replace("\n", " ")
-        expectation = f"module {module_name} cannot be imported ({cause})"
-        advice = (
-            "fix the module, or make it importable: put it next to the experiment file, install it, or "
-            "add its folder to PYTHONPATH"
-        )
-        raise ConfigError(format_problem(key, name, expectation, advice)) from error
+    module = _import_module_of(key, name)
     cls = getattr(module, class_name, None)
     if not isinstance(cls, type):
         classes = [each for each, value in vars(module).items() if isinstance(value, type)]
@@ -194,6 +185,30 @@ def import_custom_class(key: str, name: str) -> type:
     if not _is_built_in(cls):
         custom_class_names[cls] = name
     return cls
+
+
+def import_custom_function(key: str, name: str) -> Any:
+    """Like ``import_custom_class``, but for anything that can be called."""
+    module_name, _, function_name = name.partition(":")
+    functions = {each: value for each, value in vars(_import_module_of(key, name)).items() if callable(value)}
+    if function_name not in functions:
+        expectation = f"module {module_name} has no function {function_name}"
+        raise ConfigError(format_problem(key, name, expectation, suggest_choice(function_name, functions)))
+    return functions[function_name]
+
+
+def _import_module_of(key: str, name: str) -> ModuleType:
+    module_name = name.partition(":")[0]
+    try:
+        return import_module(module_name)
+    except IMPORT_FAILURES as error:
+        cause = f"{type(error).__name__}: {error}".replace("\n", " ")
+        expectation = f"module {module_name} cannot be imported ({cause})"
+        advice = (
+            "fix the module, or make it importable: put it next to the experiment file, install it, or "
+            "add its folder to PYTHONPATH"
+        )
+        raise ConfigError(format_problem(key, name, expectation, advice)) from error
 
 
 def _is_built_in(cls: type) -> bool:
@@ -356,6 +371,8 @@ def validate_settings(kind: Kind, component: Component) -> BaseModel:
     """
     cls = resolve(kind, component.name)
     model = settings_model(kind, cls)
+    if isinstance(component, DataSettings) and component.custom_model is not None:
+        model = create_model(cls.__name__, __base__=model, model=(str, ...))
     try:
         # Validating as JSON accepts a list for a tuple and a string for a path, and converts nothing else.
         return model.model_validate_json(json.dumps(component.settings, default=str))
@@ -423,7 +440,21 @@ def build(kind: Kind, component: Component, injected: Mapping[str, object] | Non
     """
     if isinstance(component, DataSettings):
         injected = {**(injected or {}), "legacy_inputs": component.legacy_inputs}
+        if component.custom_model is not None:
+            return _build_with_custom_model(component, component.custom_model, injected)
     return make_recipe(kind, component).build(injected or {})
+
+
+def _build_with_custom_model(data: DataSettings, name: str, injected: Mapping[str, object]) -> Any:
+    """Create the task of a built-in image dataset whose model is the user's function ``name``."""
+    from decentral.tasks.custom.image_model import CustomModelTask  # imported late, as it loads torch
+
+    import_custom_function("data.model", name)
+    recipe = make_recipe("task", data)
+    own = {"model", "exchange"}
+    dataset = recipe.cls(**{key: value for key, value in recipe.settings.items() if key not in own})
+    settings = {key: recipe.settings[key] for key in own}
+    return Recipe("task", CustomModelTask, {**settings, "dataset": dataset}).build(injected)
 
 
 def prefix_problem(path: str, text: str) -> str:

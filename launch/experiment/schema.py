@@ -235,12 +235,17 @@ class FragmentSettings(Settings):
     map: Literal["per_tensor", "global", "contiguous", "per_layer"] = "per_tensor"
 
 
+IMAGE_TASKS = ("celeba", "cifar10", "cifar100", "digits", "fashion_mnist", "femnist", "mnist")
+"""The built-in tasks that accept a custom model."""
+
+
 class DataSettings(Component):
     """The task (a dataset and its model), and how its training samples are partitioned among the nodes.
 
     Args:
         name: the task, which is a dataset together with a model. Use a name from `decentral list`, or
-            `my_file:TASK` for your own task.
+            `my_file:TASK` for your own task. With an image dataset or `digits`,
+            `data.model = "my_model:make"` selects your own model.
         partition: how the training samples are partitioned among the nodes (IID or non-IID).
         validation: fraction of the training samples that is held out as the validation split.
         public_samples: number of training samples that belong to no node, and that all nodes can use.
@@ -258,6 +263,17 @@ class DataSettings(Component):
     def _omit_default(self, serialize: SerializerFunctionWrapHandler) -> Any:
         """Write ``public_samples`` only if it is used, so that other experiments keep their identity."""
         return {key: value for key, value in serialize(self).items() if key != "public_samples" or value}
+
+    @property
+    def custom_model(self) -> str | None:
+        """The setting ``model`` of a built-in image dataset, if it names the user's function."""
+        model = self.settings.get("model")
+        return model if self.name in IMAGE_TASKS and isinstance(model, str) and ":" in model else None
+
+    @property
+    def has_custom_model(self) -> bool:
+        """Whether the model is the user's, either in a custom task or as ``custom_model``."""
+        return ":" in self.name or self.custom_model is not None
 
 
 class TrainSettings(Settings):
@@ -900,6 +916,7 @@ class Arm(Settings):
     def class_names(self) -> list[str]:
         """The names in all keys of the arm that may refer to the user's code as ``module:Class``."""
         names = [component.name for component in self.components.values()]
+        names += filter(None, [self.data.custom_model])
         names += [] if self.adversaries is None else [self.adversaries.code_name]
         for component in filter(None, (self.train.optimizer, self.train.schedule)):
             names += _class_names(component.name, component.settings)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
-from contextlib import redirect_stderr, redirect_stdout, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from io import StringIO
 from math import isnan
 from re import findall
 from typing import NamedTuple
@@ -23,6 +23,7 @@ from decentral.launch.plan.isolation import run_isolated
 from decentral.launch.plan.problems import format_user_error
 from decentral.launch.worker.trial_watch import TrialWatch
 from decentral.training.interfaces import size_of
+from decentral.trial_output import hold_output, show_held_output
 
 _DRIFT = 0.01
 _TRIAL_SAMPLES = 32
@@ -34,13 +35,14 @@ _MAX_SILENT_VALUES = 10**8
 
 
 class Trial(NamedTuple):
-    """What an algorithm did in a trial run. ``Prediction`` describes the last two attributes.
+    """What an algorithm did in a trial run. ``Prediction`` describes the remaining attributes.
 
     Attributes:
         problem: the message that refuses the algorithm, or None.
         has_breakpoint: whether a failed trial has passed a breakpoint.
         warnings: the messages about faults that do not prevent a run.
         checkpoint_obstacle: why checkpoints cannot save the algorithm, or None.
+        output: what a failed trial has printed.
     """
 
     problem: str | None = None
@@ -49,6 +51,7 @@ class Trial(NamedTuple):
     checkpoint_obstacle: str | None = None
     training_calls: frozenset[str] = frozenset()
     last_round_steps: float = 0.0
+    output: str = ""
 
 
 _trials: WeakKeyDictionary[WorldSpec, Trial] = WeakKeyDictionary()
@@ -61,6 +64,7 @@ def try_algorithm(job: JobSpec, rounds: int) -> Trial:
         if trial.problem is not None and job.world.uses_torch:
             trial = _run_trials(job, rounds, None)
         _trials[job.world] = trial
+        show_held_output(trial.output, sys.stderr)
         if trial.has_breakpoint:  # The debugger needs this process, and no job follows a failed trial.
             with suppress(Exception):
                 run_trial(partial(emulate_trial, make_trial_job(job, rounds, drift=_DRIFT)))
@@ -90,18 +94,18 @@ def _examine(short: JobSpec, long: JobSpec, timed: JobSpec | None) -> Trial:
     """
     name = short.arm.algorithm.name
     reached = count_breakpoints()
-    try:
-        watch = TrialWatch(short)
-        first = emulate_trial(short, watch.build)
-        if isnan(first.consensus) and not short.world.evaluates_server:
-            raise RunFailed("; ".join(_describe_nan(watch)))
-        with redirect_stdout(StringIO()), redirect_stderr(StringIO()):  # The first trial has printed enough.
+    with hold_output() as take_output, hold_output("stderr") as take_errors:
+        try:
+            watch = TrialWatch(short)
+            first = emulate_trial(short, watch.build)
+            if isnan(first.consensus) and not short.world.evaluates_server:
+                raise RunFailed("; ".join(_describe_nan(watch)))
             findings = [*_find_faults(watch, first, long)]
-        if timed is not None and not all(node.now_ns for node in watch.nodes):
-            emulate_trial(timed)
-    except (Exception, SystemExit) as error:  # the user's code may raise anything
-        problem = format_user_error("algorithm.name", name, error) + _explain_sizes(short, error)
-        return Trial(problem, count_breakpoints() > reached)
+            if timed is not None and not all(node.now_ns for node in watch.nodes):
+                emulate_trial(timed)
+        except (Exception, SystemExit) as error:  # the user's code may raise anything
+            problem = format_user_error("algorithm.name", name, error) + _explain_sizes(short, error)
+            return Trial(problem, count_breakpoints() > reached, output=take_output() + take_errors())
     return Trial(
         warnings=tuple(format_problem("algorithm.name", name, *finding) for finding in findings),
         checkpoint_obstacle=watch.find_checkpoint_obstacle(),

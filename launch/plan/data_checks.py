@@ -35,6 +35,7 @@ from decentral.launch.plan.problems import (
     translate_user_errors,
 )
 from decentral.launch.plan.study import Study
+from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.trainers.fingerprint import LARGE_MODEL_VALUES, warm_up
 from decentral.launch.trainers.local import load_learning, load_task
 from decentral.launch.trainers.poisoning import try_poisoning
@@ -54,6 +55,7 @@ MAX_TRIAL_BYTES = 10**9
 """The trial of a custom algorithm is skipped if all nodes' models together are larger than this."""
 
 
+@announce_if_slow("loading the data and trying the jobs")
 def check_with_data(study: Study, executor: str = "processes") -> None:
     """Run the checks that need data or models on all jobs of the planned experiment ``study``.
 
@@ -69,7 +71,7 @@ def check_with_data(study: Study, executor: str = "processes") -> None:
     if study.tuning is not None:
         check_with_data(study.tuning, executor)
     trained = [job for job in study.jobs if not job.training.untrained]
-    custom_task_jobs = [job for job in trained if custom_module_name(job.arm.data.name) is not None]
+    custom_task_jobs = [job for job in trained if job.arm.data.has_custom_model]
     tasks: dict[str, LoadedTask] = {}
     with translate_user_errors(study.experiment.arms):
         check_arms(

@@ -12,8 +12,8 @@ from typing import TypeAlias
 from decentral.breakpoints import skip_breakpoints
 from decentral.checkpoint.file_format import decode
 from decentral.errors import format_ranges
-from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
+from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.run_folder.checkpoints import Checkpoint
 from decentral.launch.trainers.local import all_batch_sizes, load_learning, load_task
 from decentral.launch.trainers.sample_selection import partition_samples
@@ -30,6 +30,7 @@ _DESCRIPTIONS = {
 }
 
 
+@announce_if_slow("preparing the training steps")
 @skip_breakpoints()
 def choose_engines(jobs: Iterable[JobSpec]) -> Engines:
     """Return the engine (the implementation of the training step) that each of ``jobs`` will use.
@@ -46,10 +47,9 @@ def choose_engines(jobs: Iterable[JobSpec]) -> Engines:
         loaded, engine = load_task(training, tasks), Engine("task")
         if isinstance(loaded, Compilable):
             # Only a user's model is tried with the batch sizes that occur.
-            is_custom = custom_module_name(training.data.name) is not None
             sizes = (
                 all_batch_sizes(training.sgd, partition_samples(training, loaded))
-                if is_custom
+                if training.data.has_custom_model
                 else {training.sgd.batch}
             )
             engine = loaded.engine(training.sgd, sizes)
@@ -103,9 +103,7 @@ def checkpoint_mismatch(job: JobSpec, checkpoint: Checkpoint) -> str | None:
     optimizer state.
     """
     training = job.training
-    if training.untrained or (
-        custom_module_name(training.data.name) is None and training.sgd.schedule is None
-    ):
+    if training.untrained or (not training.data.has_custom_model and training.sgd.schedule is None):
         return None
     saved = decode(checkpoint.file(0).read_bytes())["memory"]["state"]["node"]
     if saved["x"].size != job.world.outline.entries:

@@ -38,7 +38,7 @@ def run_isolated(arm: Arm, trial: Callable[[], T]) -> T:
     Raises:
         ConfigError: the trial has raised this error, or has crashed.
     """
-    names = [name for name in arm.class_names if name != arm.data.name]
+    names = [name for name in arm.class_names if name not in (arm.data.name, arm.data.custom_model)]
     modules = {*filter(None, map(custom_module_name, names))} - {*INSTALL_COMMANDS}
     if not modules:
         return trial()

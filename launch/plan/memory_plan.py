@@ -25,6 +25,7 @@ from decentral.launch.hosts.requirements import (
 from decentral.launch.plan.compose import SharedCache
 from decentral.launch.plan.durations import estimate_rounds
 from decentral.launch.plan.engine_choice import Engines
+from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.trainers.local import load_task
 from decentral.notes import Note
 from decentral.training.activations import Activations
@@ -35,10 +36,12 @@ from decentral.training.task_operations import operations_of
 
 _MAX_MEASURED_BYTES = 10**9
 """A larger model is not built only to measure it, because the launcher may be a small machine."""
+_MIN_LISTED_FRACTION = 0.01
 _MAX_LISTED = 6
 """The most estimates that a plan shows, and the most arms that it names for one estimate."""
 
 
+@announce_if_slow("estimating the memory")
 def measure_footprints(jobs: Sequence[JobSpec], engines: Engines) -> list[JobSpec]:
     """Return the validated ``jobs`` with their footprints, which are measured once for each arm."""
     tasks: dict[str, LoadedTask] = {}
@@ -74,7 +77,7 @@ def _measure_training(job: JobSpec, loaded: LoadedTask, engine: str | None, cach
     is_too_large = outline.shared_bytes + FLOAT_BYTES * outline.entries > _MAX_MEASURED_BYTES
     activations = None if is_too_large else Activations()
     # The built-in models that can be compiled are tiny, and their plan should not wait for torch's import.
-    if not is_too_large and (engine != "compiled" or custom_module_name(training.data.name)):
+    if not is_too_large and (engine != "compiled" or training.data.has_custom_model):
         activations = cache(operations.measure_activations, "activations", training.task_key)
     evaluation_batch = operations.choose_evaluation_batch("cpu" if engine else "cuda") or 0
     if evaluation_batch and training.evaluate.split == "test":
@@ -117,9 +120,10 @@ def describe_memory(jobs: Sequence[JobSpec], facts: Facts, *, inline: bool) -> I
     }
     yield from _list_sizes("peak memory", {arm: estimate.total for arm, estimate in estimates.items()})
     largest = max(estimates.values(), key=lambda estimate: estimate.total)
-    parts = [f"{purpose} {format_bytes(size)}" for purpose, size in largest.parts.most_common()]
+    least = _MIN_LISTED_FRACTION * largest.total
+    parts = [f"{name} {format_bytes(size)}" for name, size in largest.parts.most_common() if size >= least]
     line = f"memory of the {'largest ' * (len(estimates) > 1)}job: {', '.join(parts)}"
-    if largest.automatic_checkpoint:
+    if largest.automatic_checkpoint >= least:
         line += f"; an automatic checkpoint adds {format_bytes(largest.automatic_checkpoint)}"
     yield line
     count = count_local_jobs(jobs, facts, inline=inline)

@@ -63,6 +63,7 @@ from decentral.launch.plan.schedule_checks import describe_schedule_speed
 from decentral.launch.plan.servers import describe_server
 from decentral.launch.plan.study import Study
 from decentral.launch.plan.traffic import estimate_traffic
+from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.trainers.local import load_learning
 from decentral.network import tcp
 from decentral.notes import TCP_ESTIMATE_PREFIX, Note
@@ -81,6 +82,7 @@ MANY_NODES, MANY_TRANSFERS = 1000, 10_000
 _TOLERANCE = 1e-9
 
 
+@announce_if_slow("checking the settings and the data")
 def collect_notes(study: Study, fallbacks: Mapping[str, str], executor: str | None = None) -> list[Note]:
     """Return the notes that a run shows to the user and stores in its manifest.
 

@@ -37,6 +37,7 @@ from decentral.launch.plan.problems import (
 from decentral.launch.plan.shared_compute import share_compute_times
 from decentral.launch.plan.size_checks import check_duration, check_messages, check_model
 from decentral.launch.plan.traffic import SAMPLED_FRAGMENTS, estimate_traffic
+from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.run_folder.input_files import read_input_files
 from decentral.launch.user_code.user_modules import make_importable
 from decentral.training.interfaces import PartlyExchanged
@@ -160,6 +161,7 @@ class Study:
         return Study(experiment.model_copy(update=changes), jobs)
 
 
+@announce_if_slow("loading the experiment and its code")
 def load_study_file(
     path: Path,
     overrides: Sequence[str] = (),

@@ -34,6 +34,7 @@ from decentral.launch.process.spawning import run_child; run_child()
 """The child's program. It imports the parent's copy of decentral, and ignores Ctrl-C until it is ready."""
 _PREAMBLE = b"\x00decentral child\n"
 """The line that separates the child's messages from anything that Python prints while it starts."""
+_MAX_PRINTED_BYTES = 1 << 16
 _EXIT_WAIT_S = 2.0
 
 
@@ -50,7 +51,13 @@ class Printed(NamedTuple):
                 encoding = getattr(stream, "encoding", None) or "utf-8"
                 text = self.data.decode(errors="replace")
                 stream.write(text.encode(encoding, "backslashreplace").decode(encoding))
-                stream.flush()
+                if not is_above_display(stream):  # There, a flush would end an unfinished line.
+                    stream.flush()
+
+
+def is_above_display(stream: object) -> bool:
+    """Return whether ``stream`` prints its lines above the live progress table."""
+    return hasattr(stream, "rich_proxied_file")
 
 
 class Exited(NamedTuple):
@@ -186,16 +193,22 @@ class _ForwardedOutput(io.RawIOBase):
         return 1
 
     def write(self, data: Any) -> int:
-        self._send(Printed(self._stream, bytes(data)))
+        for start in range(0, len(data), _MAX_PRINTED_BYTES):
+            self._send(Printed(self._stream, bytes(data[start : start + _MAX_PRINTED_BYTES])))
         return len(data)
+
+
+def forward_output(name: str, send: Callable[[Printed], None]) -> None:
+    """Send everything that this process writes to the stream ``name`` of ``sys`` to its parent."""
+    output: Any = _ForwardedOutput(name, send)
+    setattr(sys, name, io.TextIOWrapper(output, "utf-8", "backslashreplace", "\n", line_buffering=True))
 
 
 def run_child() -> None:
     """Run the function that the parent has named, in a process that ``SpawnedChild`` has started."""
     parent = Parent()
     for name in ("stdout", "stderr"):
-        output: Any = _ForwardedOutput(name, parent.send)
-        setattr(sys, name, io.TextIOWrapper(output, "utf-8", "backslashreplace", "\n", line_buffering=True))
+        forward_output(name, parent.send)
     try:
         target, sys.path[:], sys.argv[:] = parent.receive()
         with parent.interruption.installed():

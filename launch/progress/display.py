@@ -719,8 +719,9 @@ class LiveTable(View):
 
     def _show(self, lines: Group) -> None:
         if self._live is None:
-            # Use no refresh thread, and do not redirect standard output, which may be a file or a pipe.
-            self._live = Live(console=self._console, auto_refresh=False, redirect_stdout=False)
+            # Use no refresh thread. Printed lines go above the table, unless they are for a file or a pipe.
+            shares_terminal = sys.stdout is not None and sys.stdout.isatty()
+            self._live = Live(console=self._console, auto_refresh=False, redirect_stdout=shares_terminal)
             self._live.start()
         self._live.update(lines, refresh=True)
 

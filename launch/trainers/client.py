@@ -341,10 +341,18 @@ class RemoteEvaluation:
         self._worker, self._connection = worker, connection
         self._slots = slots
 
-    def evaluate(self, x: FloatArray, *, final: bool) -> tuple[Scores, dict[str, Value]]:
+    def evaluate(
+        self, x: FloatArray, *, final: bool, predictor: bytes | None = None
+    ) -> tuple[Scores, dict[str, Value]]:
         """Evaluate model ``x``, and return its metrics and the additional fields for the log."""
         self._slots.scratch[self._worker]["model"] = x
-        reply = self._connection.request(EvaluateModel(self._connection.job, self._worker, final))
+        path = None if predictor is None else self._connection.write_call(self._worker, predictor)
+        request = EvaluateModel(
+            self._connection.job, self._worker, final, None if path is None else str(path)
+        )
+        reply = self._connection.request(request)
+        if path is not None:
+            path.unlink()
         self._slots.free_scratch(self._worker)
         return reply.evaluation
 

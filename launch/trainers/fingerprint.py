@@ -102,9 +102,7 @@ def compute_fingerprint(learning: LocalLearning) -> Fingerprint:
     key = repr((training.task_key, sgd))
     if key not in _warm_up_cache:
         # A user's model may need batches of the job's size.
-        is_short = (
-            custom_module_name(training.data.name) is None and learning.common.size > LARGE_MODEL_VALUES
-        )
+        is_short = not training.data.has_custom_model and learning.common.size > LARGE_MODEL_VALUES
         _warm_up_cache[key] = warm_up(learning.loaded, sgd, _FEW_SAMPLES if is_short else _WARM_UP_SAMPLES)
     digest = hashlib.blake2b(digest_size=8)
     for shard in learning.shards:
@@ -117,11 +115,11 @@ def check_same_task(learning: LocalLearning, expected: tuple[float, str, str]) -
 
     A spawned process imports the user's modules again. ``expected`` is the fingerprint of its parent.
     """
-    name = learning.training.data.name
-    if custom_module_name(name) is not None and compute_fingerprint(learning)[1:] != tuple(expected[1:]):
+    data = learning.training.data
+    if data.has_custom_model and compute_fingerprint(learning)[1:] != tuple(expected[1:]):
         raise RunFailed(
-            f"the task {name} gives other results in each process that loads it; seed the random numbers "
-            "that create its data, and do not edit its files during a run"
+            f"the task {data.name} gives other results in each process that loads it; seed the random "
+            "numbers that create its data, and do not edit its files during a run"
         )
 
 

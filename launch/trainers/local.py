@@ -324,6 +324,7 @@ class LocalLearning:
             shard if self.central is None else self.central.shards[0],
             None if self.common_metrics is None else (self.common, self.common_metrics),
             self.poisoning if self.operations.has_classes else None,
+            self.functions(node or 0) if self.training.uses_torch and not self.training.untrained else None,
         )
 
     def leakage(self, x: FloatArray, *, owner: int, seen_by: int) -> Scores:

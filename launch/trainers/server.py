@@ -203,9 +203,10 @@ class Trainer:
         """Return a key that two requests of this job share if they have equal models and equal samples.
 
         The result is None for the shared initial model. Its metrics were computed before the job started.
+        It is also None if the node predicts with a function of its algorithm.
         """
         model, evaluation = self.slots.scratch[request.node]["model"], self._get_evaluation(request.node)
-        if evaluation.get_initial_metrics(model, final=request.final) is not None:
+        if request.predictor_path or evaluation.get_initial_metrics(model, final=request.final) is not None:
             return None
         return evaluation.compute_key(model, final=request.final)
 
@@ -223,9 +224,10 @@ class Trainer:
                 Path(result_path).write_bytes(self._get_functions(node).compute(Path(path).read_bytes()))
             case ReadSchedule(_, node, step, now_ns):
                 return TrainerReply(lr=cast(Scheduled, self._get_learner(node)).learning_rate(step, now_ns))
-            case EvaluateModel(_, worker, final):
+            case EvaluateModel(_, worker, final, predictor_path):
                 model = self.slots.scratch[worker]["model"]
-                evaluation = self._get_evaluation(worker).evaluate(model, final=final)
+                predictor = Path(predictor_path).read_bytes() if predictor_path else None
+                evaluation = self._get_evaluation(worker).evaluate(model, final=final, predictor=predictor)
                 is_reusable = self.learning.operations.get_evaluation_cache() is not None
                 return TrainerReply(evaluation=evaluation, is_reusable=is_reusable)
             case MeasureLeakage(_, worker, owner, seen_by):

@@ -6,6 +6,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from functools import cached_property
 from math import nan
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
@@ -19,6 +20,10 @@ from decentral.training.interfaces import (
 )
 from decentral.training.poisoning import Poisoning
 from decentral.training.task_operations import operations_of
+
+if TYPE_CHECKING:
+    from decentral.training.function_runner import FunctionRunner
+    from decentral.training.torch_task import LoadedTorchTask
 
 
 @dataclass(frozen=True)
@@ -39,16 +44,25 @@ class TaskEvaluation:
     """The initial model that all nodes share and its metrics on the periodic subset, computed only once."""
     poisoning: Poisoning | None = None
     """The attack whose success rate is reported as the additional metric ``backdoor``."""
+    functions: FunctionRunner | None = None
+    """Runs the PyTorch functions of the node's algorithm, if that has any."""
 
-    def evaluate(self, x: FloatArray, *, final: bool) -> tuple[Scores, dict[str, Value]]:
+    def evaluate(
+        self, x: FloatArray, *, final: bool, predictor: bytes | None = None
+    ) -> tuple[Scores, dict[str, Value]]:
         """Evaluate the model with the parameter vector ``x``, and return two dictionaries.
 
         The first has the metrics. The second has the name of the dataset split and the number of samples, for
-        the log. ``final`` says whether this is the evaluation at the end of the job.
+        the log. ``final`` says whether this is the evaluation at the end of the job. ``predictor`` is the
+        call from ``Node.predict_with``, which replaces the model's own predictions.
         """
         split, indices = self.final_samples if final else self.periodic_samples
         sample_count = self.loaded.rows(split) if indices is None else int(indices.size)
         log_fields: dict[str, Value] = {"split": self.split_name, "samples": sample_count}
+        if predictor is not None:
+            assert self.functions is not None
+            with cast("LoadedTorchTask", self.loaded).predicting_with(self.functions, predictor, x):
+                return self._compute_metrics(x, split, indices), log_fields
         if (metrics := self.get_initial_metrics(x, final=final)) is not None:
             return metrics, log_fields
         cache = operations_of(self.loaded).get_evaluation_cache()

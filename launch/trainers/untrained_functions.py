@@ -20,6 +20,7 @@ from decentral.launch.trainers.local import LocalLearning, load_learning
 from decentral.training.engines.eager import EagerLearner
 from decentral.training.function_calls import FrozenModel, FunctionCall, dump_call
 from decentral.training.interfaces import Poll
+from decentral.training.torch_task import LoadedTorchTask
 
 _PERTURBATION = np.float32(0.01)
 
@@ -63,6 +64,13 @@ class UntrainedFunctions:
         learner.functions = self._host
         learner.set_loss(self._replace_models(call))
         learner.train(1, self._learning.training.seeds.rng("trial"))
+
+    def try_prediction(self, call: bytes) -> None:
+        """Evaluate a few samples with the function in ``call``. One node and the server are enough."""
+        if self._node in (0, len(self._learning.shards)):
+            task = cast(LoadedTorchTask, self._learning.loaded)
+            with task.predicting_with(self._host, self._replace_models(call), self._learning.common):
+                task.losses(self._learning.common, "test", np.arange(min(2, task.rows("test"))))
 
     def _note_gradients(self, arguments: Mapping[str, Any], copies: Iterable[object]) -> None:
         import torch

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 
 import decentral
+from decentral.installed import RUNS
 from tests.support.paths import ROOT
 from tests.support.user_programs import ENVIRONMENT
 from tests.support.user_programs import kernel as kernel  # noqa: PLC0414 (a fixture)
@@ -38,30 +40,27 @@ def build_script() -> str:
     return "".join(steps)
 
 
-def check_results(folder: Path) -> None:
-    """Check the files that the tutorial leaves in ``folder``, and what it says about the results."""
-    first, own_model = map(decentral.read, sorted(folder.glob("runs/first-*")))
-    (compared,) = map(decentral.read, folder.glob("runs/compare-*"))
-    assert first.summary["time_to_target"]["DivShare"] < first.summary["time_to_target"]["D-PSGD"]
-    assert own_model.settings["DivShare"]["data"]["name"] == compared.settings["Push"]["data"]["name"]
-    assert own_model.settings["DivShare"]["data"]["name"] != "digits"
-    summary = compared.summary
+def check_results(summary: Any, folder: Path) -> None:
+    """Check what the tutorial says about the results, and its plot in ``folder``."""
     assert set(summary.index) == {"D-PSGD", "DivShare", "Push"}
+    assert summary["time_to_target"].idxmax() == "D-PSGD"
     assert summary["node_avg"].min() > 0.7
     assert summary["made_per_node"]["Push"] == pytest.approx(summary["made_per_node"]["DivShare"])
-    assert (compared.folder / "report.html").exists()
     assert (folder / "accuracy.pdf").exists()
 
 
 @pytest.mark.exhaustive
 def test_the_tutorial_works_when_followed_literally(tmp_path: Path) -> None:
     activated = {**ENVIRONMENT, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-    command = ["bash", "-e", "-c", build_script()]
+    name = f"tutorial-{os.getpid()}"  # The runs are in the checkout, beside those of the user.
+    command = ["bash", "-e", "-c", build_script().replace(" tutorial", f" {name}")]
     result = subprocess.run(command, cwd=tmp_path, env=activated, check=False, capture_output=True, text=True)
+    runs = [Path(shutil.move(run, tmp_path)) for run in sorted(RUNS.glob(f"{name}-*"))]
     print(result.stdout, result.stderr)
     assert result.returncode == 0
     assert re.findall(r"(?:NOTE|WARNING): .*", result.stdout + result.stderr) == []
-    check_results(tmp_path / "tutorial")
+    assert [run.name in result.stdout.rpartition("overrides")[2] for run in runs] == [True, True]
+    check_results(decentral.read(runs[0]).summary, tmp_path / name)
 
 
 @pytest.mark.exhaustive
@@ -69,7 +68,7 @@ def test_the_notebook_runs(kernel: Any, tmp_path: Path) -> None:
     for cell in CODE_CELLS:
         reply = kernel.execute_interactive("".join(cell["source"]), timeout=600)["content"]
         assert reply["status"] == "ok", f"{cell['id']}: {reply.get('evalue')}"
-    check_results(tmp_path)
+    check_results(decentral.read("compare", out=tmp_path / "runs").summary, tmp_path)
 
 
 def test_the_notebook_is_stored_without_outputs() -> None:

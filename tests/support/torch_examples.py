@@ -12,6 +12,7 @@ from tests.support.paths import ROOT
 TORCH_EXAMPLES: dict[str, dict[str, Any]] = {
     "cmfd": {"data": {"name": "digits", "public_samples": 20}},
     "dp_sgd": {},
+    "fedproto": {"data": {"name": "digits", "model": "tests.support.image_models:make_small"}},
     "argus": {"adversaries": {"count": 1, "attack": "backdoor"}},
 }
 """For each example, the tables that replace those of the first arm of its experiment."""

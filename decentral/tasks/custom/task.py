@@ -324,6 +324,8 @@ def _read_splits(
     owners: tuple[Any, Any] | None,
     ignored: int,
 ) -> dict[Split, DataSplit]:
+    if isinstance(datasets["train"], DataSplit):  # a built-in dataset
+        return {"train": datasets["train"], "test": datasets["test"]}
     check_class_names(datasets, columns[-1] if columns else None)
     headers: dict[str, list[str]] = {}
     read = {

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from math import log2, prod
 
 import numpy as np
@@ -32,6 +33,7 @@ from decentral.training.inspection.steps import Steps, is_small, reproducibly
 from decentral.training.inspection.tracing import Operation, Trace, storage_of
 from decentral.training.inspection.variables import Replay, Variables, classify_variables, is_close
 from decentral.training.rng_state import RngScope
+from decentral.trial_output import count_held_writes
 
 _INDEXING = {"embedding", "_embedding_bag", "index", "index_select", "gather", "scatter", "scatter_"}
 _MAX_COLUMNS = 64
@@ -57,7 +59,9 @@ def inspect_model(factory: ModuleBuilder, module: torch.nn.Module, steps: Steps)
         module.train()
         if is_small(module):
             steps = replace(steps, size=max(steps.size, _SMALL_MODEL_BATCH))
+        writes = count_held_writes()
         observation = Observation(module, steps)
+        prints = count_held_writes() > writes
         reads_model = Snapshot(steps.roots).reaches([*module.modules(), *module.parameters()])
         before_rebuilding = Snapshot({"model": module, **steps.roots})
         private = [*observation.may_change, *derived_from_weights(factory, observation)]
@@ -82,14 +86,17 @@ def inspect_model(factory: ModuleBuilder, module: torch.nn.Module, steps: Steps)
             loss_by_batch = reads_model or _loss_reads_activations(module, steps)
             logs, caches, generators = variables
             reasons = _reasons_for_eager(model, steps, observation, variables, reads_model)
-            has_breakpoint = count_breakpoints() > breakpoints
+            debugging = {
+                "the code has a breakpoint": count_breakpoints() > breakpoints,
+                "the code prints": prints,
+            }
             return Findings(
                 statistics=tuple(observation.changed),
                 private=tuple(name for name in tensors if name in private),
                 user_code=UserCode(
                     steps.roots, logs, [*caches, *set_by_factory], generators, tuple(observation.changed)
                 ),
-                needs_eager="the code has a breakpoint" if has_breakpoint else next(reasons, None),
+                needs_eager=next(chain(filter(debugging.get, debugging), reasons), None),
                 needs_whole_batch=_find_batch_nonlinearity(observation.training.operations),
                 per_sample=not loss_by_batch and _is_per_sample(module, steps),
                 loss_by_batch=loss_by_batch,

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
+import numpy as np
 import pytest
 
 from decentral.launch.content_digest import UnreadableError, content_digest
@@ -139,3 +140,10 @@ def test_notebook_function_digest_covers_its_code_and_used_globals(digest: Diges
     assert cell_digest(used, 1) != cell_digest(used, 2)
     assert cell_digest(unused, 1) == cell_digest(unused, 2)
     assert cell_digest("def f(): return nn.ReLU()", 1) != cell_digest("def f(): return nn.Tanh()", 1)
+
+
+@pytest.mark.parametrize("shape", [(5,), (3, 7), (2, 3, 11), (0, 4), ()])
+def test_the_digest_of_an_array_does_not_depend_on_its_memory_layout(monkeypatch, shape) -> None:
+    monkeypatch.setattr("decentral.launch.content_digest._CHUNK_SIZE", 4)
+    strided = np.arange(2 * np.prod(shape, dtype=int)).reshape((*shape[::-1], 2))[..., 0].T
+    assert content_digest({"x": strided}) == content_digest({"x": strided.copy(order="C")})

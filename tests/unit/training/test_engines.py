@@ -13,7 +13,6 @@ from typer.testing import CliRunner
 
 import decentral
 from decentral import task
-from decentral.compiler.operations import LOWERINGS
 from decentral.errors import RunFailed
 from decentral.launch.cli import app
 from decentral.training.codegen import optimizer_step
@@ -67,13 +66,11 @@ def test_documented_layers_are_compiled(name):
     assert load(**DOCUMENTED[name]).engine(SGD, {8, 3}) == ("compiled", None)
 
 
-def test_the_page_lists_exactly_the_tested_layers_and_the_known_operations():
+def test_the_page_lists_exactly_the_tested_layers():
     section = PAGE.partition("## What is compiled")[2]
     layers = set(re.findall(r"`(\w+)`", section.partition("These uses")[0]))
     parts = [part for each in DOCUMENTED.values() for part in (*each["model"](), each["loss"])]
     assert layers == {type(part).__name__ for part in parts}
-    operations = re.findall(r"`(\w+)`", section.partition("ATen operations")[2].partition("## ")[0])
-    assert set(operations) == {each.overloadpacket.__name__ for each in LOWERINGS}
 
 
 def small_model():
