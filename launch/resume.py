@@ -160,7 +160,7 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
         check_same_data([job for job in all_jobs if job.arm.data.name in tasks], entries, display)
 
         arms = (load_experiment(folder, UNTUNED) if (folder.path / UNTUNED).exists() else experiment).arms
-        check_script(code and code.stored, restored.arms, display)
+        check_script(None if code is None else code.stored, restored.arms, display)
         with pin_sources(Inventory(arms).modules), open_session(specs, options, display) as session:
             jobs = [job for job in all_jobs if (job.arm.name, job.seed) in unfinished]
             jobs = [

@@ -13,7 +13,14 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from decentral.errors import format_toml_value, join_with_and
-from decentral.results.scenarios import SERVER_LINK_KEYS, group_arms, is_scenario, map_base_arms
+from decentral.results.scenarios import (
+    CONCURRENCY_KEY,
+    SERVER_LINK_KEYS,
+    group_arms,
+    is_scenario,
+    map_base_arms,
+    tunes_concurrency,
+)
 
 _MAX_LISTED = 3
 """The most keys that a warning lists, and the most values that it lists for each key."""
@@ -130,7 +137,7 @@ def find_differences(jobs: Sequence[Conditions], resolved: Mapping[str, Any]) ->
         group = [trained[arm] for arm in arms]
         for compare in (
             _compare_speeds,
-            _compare_settings,
+            partial(_compare_settings, resolved),
             _compare_timelines,
             compare_graphs,
             _compare_budgets,
@@ -170,9 +177,11 @@ def _compare_speeds(jobs: Sequence[Conditions]) -> Iterator[Difference]:
     )
 
 
-def _compare_settings(jobs: Sequence[Conditions]) -> Iterator[Difference]:
+def _compare_settings(resolved: Mapping[str, Any], jobs: Sequence[Conditions]) -> Iterator[Difference]:
     """Yield a difference for each subject of ``_KEYS`` in which the jobs have different settings."""
     all_keys = dict.fromkeys(key for job in jobs for key in job.values)
+    if tunes_concurrency(resolved):
+        all_keys.pop(CONCURRENCY_KEY, None)
     for subject, prefixes in _KEYS.items():
         keys = [key for key in all_keys if key.startswith(prefixes) and is_scenario(key)]
         clauses = [clause for key in keys for clause in _compare_key(jobs, key)]

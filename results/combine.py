@@ -61,10 +61,13 @@ def _check_sources(sources: Sequence[StoredRun]) -> None:
             raise ConfigError(
                 f"{source.folder}: manifest.json or resolved.json is missing or damaged; leave out this run"
             )
-        if sweep and (_is_tuned(source) or source.resolved.get("sweep") != sweep.resolved["sweep"]):
+        if sweep is None:
+            continue
+        if source.resolved.get("sweep") != sweep.resolved["sweep"] or _is_tuned(source) != _is_tuned(sweep):
             raise ConfigError(
                 f"{sweep.folder} is a sweep, so it can be combined only with runs that have the same [sweep] "
-                f"and no [tune], unlike {source.folder}; {_ADVICE}, or put all arms and values into one sweep"
+                f"and {'use' if _is_tuned(sweep) else 'no'} [tune], unlike {source.folder}; {_ADVICE}, or "
+                "put all arms and values into one sweep"
             )
     splits = {
         f'"{arm["name"]}" of {source.folder.name}': arm["evaluate"].get("split", "test")

@@ -47,6 +47,7 @@ _TARGET_COLUMN_NAMES = dict(zip(("time_s", "below_s", "slower", "least", "most")
 """Maps the columns of ``metrics.summarize_time_to_target`` to their names in the summary."""
 END_RESULTS = list_columns("final", "extra", "leakage", "curve")
 """The results that can be compared only between jobs that ran to their end."""
+_EXTRAS = list_columns("extra")
 PAIRED = ("node_avg", "avg_model", "node_std")
 
 
@@ -71,6 +72,7 @@ def build_summary(run: Run) -> pd.DataFrame:
           prefix, as in ``sweep.nodes``.
         * The ``TARGET_ESTIMATES`` of each arm, and the task's other metrics, such as ``test_auc``.
         * The last values of the recorded fields, such as ``recorded.norm``.
+        * ``trained_avg`` and ``backdoor``, if some job has them.
     """
     seeds = summarize_jobs(run).assign(row="seed", n=1)
     arms = compare_arms(run).assign(row="arm")
@@ -89,6 +91,7 @@ def build_summary(run: Run) -> pd.DataFrame:
     swept = swept_values(run, table["arm"])
     table = table.assign(**{f"sweep.{key}" if key in table else key: values for key, values in swept.items()})
     others = [name for name in _list_custom_results(run) if name != "test_loss"]
+    others += [name for name in _EXTRAS if seeds[name].notna().any()]
     return table.join(rows[[*TARGET_ESTIMATES, *(name + end for name in others for end in ("", "_ci"))]])
 
 
@@ -179,7 +182,8 @@ def compare_arms(run: Run) -> pd.DataFrame:
         * The ``TARGET_ESTIMATES``, which take the gaps between evaluations into account.
     """
     seeds = summarize_jobs(run)
-    values = [*STATISTICS, *CURVE_STATISTICS, *COSTS, *metrics.LEAKAGE, *_list_custom_results(run)]
+    values = [*STATISTICS, *CURVE_STATISTICS, *COSTS, *metrics.LEAKAGE, *_EXTRAS]
+    values += _list_custom_results(run)
     counted = select_counted_jobs(run)
     table = average_over_seeds(counted, ["arm"], values)
     groups = counted.groupby("arm", observed=True, sort=True)

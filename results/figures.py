@@ -119,13 +119,13 @@ def plots(run: Run) -> list[Plot]:
     all_plots = [
         Plot(
             "winner_map",
-            "The fastest arm",
+            "Ranking of the arms",
             plot_winner_map,
-            "Each cell names the arm that reached the target first, and says how many times as long the next "
-            "arm needed (geometric mean over seeds). “≥” marks a lower bound, for example if that arm missed "
-            "the target. In a tie, the listed arms do not differ significantly from the first of them "
-            "(paired t-tests at the 5 % level, each cell on its own). “Not reached” means that no arm "
-            f"reached the target with every seed. {origin}",
+            "Each cell lists the arms with their times to the target, relative to the fastest (geometric "
+            "means over seeds), and the mean payload that a node sent until then. “≥” marks a lower bound, "
+            "because the arm missed the target with some seed. Bold arms are not significantly slower than "
+            "the fastest (paired t-tests at the 5 % level, each cell on its own). “Not reached” means that "
+            f"no arm reached the target with every seed. {origin}",
         ),
         Plot(
             "sweep",
@@ -175,9 +175,8 @@ def plots(run: Run) -> list[Plot]:
             "A slow node has a much slower uplink or a much longer compute time than the other nodes. The "
             "training time of an unfinished last round is estimated. Staleness is the mean age of the "
             "aggregated messages. Dropped messages were enqueued by a node, but were removed from its queue "
-            "or lost. A dash means that the logs have no value."
-            + " Only evenly spaced arms are shown."
-            * (len(run.arms) > time_use.MAX_ARMS),
+            "or lost. Messages that were under way at the end do not count. A dash means that the logs have "
+            "no value." + " Only evenly spaced arms are shown." * (len(run.arms) > time_use.MAX_ARMS),
         ),
         Plot(
             "rows",
@@ -240,7 +239,7 @@ def plots(run: Run) -> list[Plot]:
             "staleness_rounds",
             "Staleness",
             plot_staleness,
-            "Staleness is the receiver's round minus the round in which the message was created. The "
+            "Staleness is a message's age, in rounds of a node with normal speed, or of the server. The "
             "curve averages over the messages that a node aggregated in a round, and then over the nodes "
             "that aggregated any message. Synchronous arms have no staleness and are not shown. Arms in "
             "which two nodes average their current models are not shown either.",

@@ -35,6 +35,7 @@ from decentral.results.quantities import (
     Quantity,
     format_metric_value,
 )
+from decentral.results.rankings import describe_ranking
 from decentral.results.run_data import DAMAGED, NODE, Run
 from decentral.results.servers import describe_outdated_clients, describe_server_model
 from decentral.results.statistics import MIN_SEEDS_FOR_CI, Floats
@@ -81,7 +82,8 @@ def summarize_for_terminal(run: Run) -> TerminalSummary:
         sweep_table = build_sweep_table(run)
         headings = list(sweep_table.headings)
         rows = [[cell.text + " *" * (cell.look == "best") for cell in row] for row in sweep_table.rows]
-        sentences.append("The table shows the time to the target in seconds." if run.stopped_jobs else "")
+        shown = "time to the target in seconds" if run.stopped_jobs else f"final {run.metric.title}"
+        sentences.append(f"The table shows the {shown}.")
     sentences += [describe_local_evaluation(run), describe_server_model(run), *describe_outdated_clients(run)]
     sentences.append(describe_own_evaluation(run))
     star_meaning = (
@@ -103,7 +105,8 @@ def build_headline(run: Run) -> str:
     """Return the report's headline: which arm reached the target metric first, when, and by what margin.
 
     With three or more seeds, an arm is called the first only if it is the significant winner. With fewer
-    seeds, the headline says on how many seeds it rests. For a sweep, it names the best swept values instead.
+    seeds, the headline says on how many seeds it rests. For a sweep, it ranks the arms of the map, or
+    names the best swept values.
     """
     if not is_trustworthy(run):
         return "These arms cannot be compared: the emulation did not keep up with wall-clock time."
@@ -123,7 +126,7 @@ def build_headline(run: Run) -> str:
             "run.stop_at_target ended jobs before they reached it."
         )
     elif find_sweep_run(run) is run:
-        sentence = _describe_sweep(run)
+        sentence = _describe_ranking(run) or _describe_sweep(run)
     elif target:
         sentence = _describe_time_to_target(run, target)
     else:
@@ -140,6 +143,8 @@ def explain_headline(run: Run) -> str:
         return ""
     if find_sweep_run(run) is run:
         sentences = [describe_final_results(run), _describe_sweep_uncertainty(run)]
+        if _describe_ranking(run) and (has_hyperparameters(run) or not run.stopped_jobs):
+            sentences.insert(0, _describe_sweep(run))
     else:
         sentences = [
             _describe_uncertainty(run),
@@ -329,6 +334,11 @@ def describe_lack_of_learning(run: Run) -> str:
     )
 
 
+def _describe_ranking(run: Run) -> str:
+    target = find_target(run)
+    return "" if target is None else describe_ranking(run, _describe_goal(run, target.value))
+
+
 def _describe_sweep(run: Run) -> str:
     """Return a sentence that names a sweep's best hyperparameters, such as the best learning rate.
 
@@ -359,7 +369,7 @@ def _describe_sweep(run: Run) -> str:
         else _describe_winner(find_significant_winner(run, candidates))
         for scenario, candidates in groups.items()
     }
-    best = "Fastest to the target" if run.stopped_jobs else "Best"
+    best = "Fastest to the target" if run.stopped_jobs else f"Best final {run.metric.title}"
     if len({*clauses.values()}) == 1:
         scope = f" in each of the {len(groups)} scenarios" if len(groups) > 1 else ""
         return f"{best} in the sweep{scope}{next(iter(clauses.values()))}."
@@ -371,10 +381,8 @@ def _describe_sweep(run: Run) -> str:
 def _summarize_scenarios(run: Run, groups: Sequence[Sequence[Trial]]) -> str:
     """Return the headline for many scenarios with different results, which counts the wins of each arm."""
     if has_hyperparameters(run):
-        return (
-            f"The best choice differs between the {len(groups)} scenarios. The table marks it for each "
-            "scenario."
-        )
+        choice = "The fastest choice" if run.stopped_jobs else "The choice with the best final result"
+        return f"{choice} differs between the {len(groups)} scenarios. The table marks it for each scenario."
     winners = [find_significant_winner(run, trials) for trials in groups]
     wins = Counter(winner.arm for winner in winners if winner is not None)
     clauses = join_with_and([f"{arm} in {count}" for arm, count in wins.most_common()])

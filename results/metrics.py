@@ -87,6 +87,21 @@ def select_aligned_rows(run: Run) -> pd.DataFrame:
     return rows[~rows["final"] | ((nodes >= _expected_node_counts(run, rows)) & (rows["samples"] == samples))]
 
 
+def append_last_round(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
+    """Add the final evaluation of each job that ended after its last point in ``select_aligned_rows``.
+
+    The new rows have the time at which the job's last node ended. They must use the same samples as ``rows``.
+    """
+    latest = rows.groupby(NODE, observed=True).agg(shown=("finished", "max"), usual=("samples", "first"))
+    finals = select_final_rows(run.evaluations).join(latest, on=NODE)
+    finals = finals[(finals["samples"] == finals["usual"]) & finals["split"].isin(rows["split"])]
+    jobs = finals.assign(is_later=finals["finished"] > finals["shown"]).groupby(JOB, observed=True)
+    is_complete = jobs["node"].transform("size") >= _expected_node_counts(run, finals)
+    finals = finals.assign(time_s=jobs["time_s"].transform("max"))
+    added = finals[is_complete & jobs["is_later"].transform("any")].drop(columns=["shown", "usual"])
+    return pd.concat([rows, added]) if len(added) else rows
+
+
 def select_final_rows(frame: pd.DataFrame) -> pd.DataFrame:
     """Return the end-of-training evaluations in ``frame``, with one row per job and node.
 

@@ -92,7 +92,8 @@ class Results:
     def scores(self) -> pd.DataFrame:
         """A data frame with one row for each node and evaluation.
 
-        In emulated time, all nodes are evaluated at the same times.
+        In emulated time, all nodes are evaluated at the same times. The last rows of a job have its final
+        evaluation, unless that uses more test samples than the others.
 
         Returns:
             A data frame with these columns:
@@ -104,7 +105,7 @@ class Results:
             * ``sent_bytes``: the payload that the node had sent by the end of that round.
             * In a sweep, one column for each swept key, such as ``train.lr``.
         """
-        rows = metrics.select_aligned_rows(self.logs)
+        rows = metrics.append_last_round(self.logs, metrics.select_aligned_rows(self.logs))
         rows = rows.sort_values(["arm", "seed", "node", "time_s"], kind="stable")
         keys = rows[["arm", "seed", "node"]].assign(round=rows["finished"], time_s=rows["time_s"])
         scores = {name: rows[column] for name, column in metrics.find_metric_columns(self.logs).items()}

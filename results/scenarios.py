@@ -20,6 +20,8 @@ _HYPERPARAMETER_KEYS = {
     "run.merge_at_end",
 }
 """Hyperparameters in other tables: the model, its augmentation and the values that nodes exchange."""
+CONCURRENCY_KEY = "network.concurrency"
+"""A network setting that the sender chooses. It is tuned if it shares an entry with hyperparameters."""
 SERVER_LINK_KEYS = {f"algorithm.server_{name}" for name in ("upload_mbps", "download_mbps", "latency_ms")}
 """The keys of a server's link. They describe the network, although they are settings of the algorithm."""
 
@@ -29,14 +31,21 @@ def is_scenario(entry: str) -> bool:
 
     The problem includes the data, the network, the nodes and the duration of a job. The best hyperparameters
     must be chosen separately for each scenario. ``entry`` is a key of the experiment's ``[sweep]`` table. If
-    it lists several comma-separated settings, it is a scenario if any of them is one.
+    it lists several comma-separated settings, it is a scenario if any of them is one. The
+    ``CONCURRENCY_KEY`` counts only if it stands alone.
     """
-    keys = (key.strip() for key in entry.split(","))
+    keys = {key.strip() for key in entry.split(",")}
     return any(
         key in SERVER_LINK_KEYS
         or (key.partition(".")[0] not in _HYPERPARAMETER_TABLES and key not in _HYPERPARAMETER_KEYS)
-        for key in keys
+        for key in keys - {CONCURRENCY_KEY} or keys
     )
+
+
+def tunes_concurrency(resolved: Mapping[str, Any]) -> bool:
+    """Return whether the experiment in resolved.json varies the ``CONCURRENCY_KEY`` as a hyperparameter."""
+    is_swept = any(CONCURRENCY_KEY in each["values"] for each in (resolved.get("variants") or {}).values())
+    return is_swept and not any(CONCURRENCY_KEY in entry for entry in filter(is_scenario, resolved["sweep"]))
 
 
 def read_swept_values(resolved: Mapping[str, Any], arm: str) -> dict[str, Any]:

@@ -69,7 +69,9 @@ def plot_time_use(run: Run) -> Figure | None:
         return None
     staleness = metrics.summarize_staleness(run).groupby("arm", observed=True)["mean"].mean()
     links = metrics.average_link_counters(run).set_index("arm")
-    dropped = 100 * links[list(DROPS)].sum(axis=1) / links["made"].replace(0, np.nan)
+    settled = links["made"] - links["dropped_end"] - links["in_flight"]  # The rest were under way at the end.
+    drops = links[[name for name in DROPS if name != "dropped_end"]].sum(axis=1)
+    dropped = 100 * drops / settled.replace(0, np.nan)
     styles = assign_run_styles(run)
     arms = [arm for arm in run.arms if arm in fractions.index][:: math.ceil(len(run.arms) / MAX_ARMS)]
     figure, (axes,) = new_figure(height=1.1 + 0.2 * (len(arms) + len(fractions.loc[arms])))

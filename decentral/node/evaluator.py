@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from math import ceil
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from decentral import FloatArray
 from decentral.fragments import Fragments, ResampledFragments
@@ -34,6 +34,9 @@ class Evaluator:
     * The algorithm looks into the receive queue and finds no messages.
     * A round ends, and none of the above has happened for ``Schedule.test_after`` rounds.
 
+    A node that has never averaged is evaluated with its current model. However, its initial model counts
+    during its first round, and while it waits for its first averaging.
+
     With ``Schedule.evaluates_after_training``, a node is instead evaluated with its model as it was after the
     last local step of its latest finished round. That model changes only at the end of a round, so an
     algorithm gains no time by training before it communicates. A round that ends after the time limit does
@@ -47,13 +50,14 @@ class Evaluator:
         node_log: Computes and logs the metrics.
         curious: Runs privacy attacks on the received models, or None if there are no such attacks.
         exchanges_in_background: Returns whether the node exchanges models independently of its rounds.
+        averages_with_partners: Returns whether the node answers requests to average, or awaits an answer.
 
     Attributes:
         next_point_ns: The time of the next scheduled evaluation, a multiple of ``Schedule.test_every_ns``.
         evaluated_averagings: The value of ``LiveModel.averagings`` at the last evaluation at such a time. If
             that evaluation used the model after the training of round t, the value is -1 - t.
         has_unused_messages: Whether the algorithm has taken messages, and has not called ``Node.update`` or
-            ``Node.apply`` since.
+            ``Node.apply`` since. Messages of an earlier round no longer count once the node trains.
         idle_rounds: The number of rounds with local steps since the last round with an averaging.
     """
 
@@ -67,6 +71,7 @@ class Evaluator:
         node_log: NodeLog,
         curious: CuriousNode | None,
         exchanges_in_background: Callable[[], bool],
+        averages_with_partners: Callable[[], bool],
     ) -> None:
         self._node = node
         self._model = model
@@ -76,11 +81,14 @@ class Evaluator:
         self._node_log = node_log
         self._curious = curious
         self._exchanges_in_background = exchanges_in_background
+        self._averages_with_partners = averages_with_partners
         self.next_point_ns = schedule.test_every_ns or 0
         self.evaluated_averagings = 0
         self.has_unused_messages = False
         self.idle_rounds = 0
         self._averaging = False  # The node has averaged, or found no messages, since it last trained.
+        self._habits: set[Literal["receives", "averages", "ends_with_apply"]] = set()
+        self._has_new_messages = False  # The algorithm has taken messages in the current round.
         self._applied_locally = False  # Node.apply has made a local step since the last averaging.
         model.copies_after_training = schedule.evaluates_after_training
 
@@ -123,6 +131,21 @@ class Evaluator:
         if self.next_point_ns < before_ns:
             self._evaluate_version(*self._get_version(), before_ns)
 
+    def evaluate_before_averaging(self) -> None:
+        """Like ``evaluate_before``, for a node that averages now.
+
+        If this is its first averaging, the node has waited for it, so its locally trained model is skipped.
+        """
+        if self.next_point_ns < self._now():
+            self._evaluate_version(*self._get_version(), self._now(), is_waiting=True)
+
+    def evaluate_before_update(self) -> None:
+        """Like ``evaluate_before``, for a node that calls ``Node.apply`` now."""
+        if self._is_averaging():
+            self.evaluate_before_averaging()
+        else:
+            self.evaluate_before(self._now())
+
     @contextmanager
     def hide_averagings(self, until_ns: int = 0) -> Iterator[None]:
         """Keep the averagings inside the ``with`` block out of the evaluations for earlier times.
@@ -146,13 +169,17 @@ class Evaluator:
         round_, x = self._model.after_training  # This model changes with rounds, not with averagings.
         return x, -1 - round_
 
-    def _evaluate_version(self, x: FloatArray, averagings: int, before_ns: int) -> None:
+    def _evaluate_version(
+        self, x: FloatArray, averagings: int, before_ns: int, *, is_waiting: bool = False
+    ) -> None:
         """Evaluate ``x`` for the next scheduled time, and skip the other times before ``before_ns``."""
         step_ns = self._schedule.test_every_ns
         if step_ns is None:
             return
         at_ns = self.next_point_ns
         self.next_point_ns = ceil(before_ns / step_ns) * step_ns
+        if not averagings and (is_waiting or not self._node.finished or self._averages_with_partners()):
+            return  # The node's latest evaluation still counts, which is usually that of the initial model.
         if averagings != self.evaluated_averagings or not averagings:
             self.evaluated_averagings = averagings
             self._node_log.evaluate(
@@ -194,15 +221,25 @@ class Evaluator:
 
     # Tracking which changes of the model count as averaging
 
+    @property
+    def has_unclear_averaging(self) -> bool:
+        """Whether some of the algorithm's steps with ``Node.apply`` may or may not include an average."""
+        if self._schedule.evaluates_after_training or self._schedule.evaluates_server:
+            return False
+        return self._habits == {"receives", "ends_with_apply"}
+
     def note_taken(self, count: int) -> None:
         """Record that the algorithm has taken ``count`` messages from its receive queue."""
         if count:
-            self.has_unused_messages = True
+            self.has_unused_messages = self._has_new_messages = True
+            self._habits.add("receives")
         else:
             self._averaging = True
 
-    def note_average(self) -> None:
+    def note_average(self, *, is_certain: bool = True) -> None:
         """Record that the algorithm has averaged, so that the current model is the one to evaluate."""
+        if is_certain:
+            self._habits.add("averages")
         self._model.note_average(self._model.x)
         self.has_unused_messages = self._applied_locally = False
         self._averaging = True
@@ -212,6 +249,7 @@ class Evaluator:
         model = self._model
         model.after_training = model.after_latest_step = None  # This choice replaces ``evaluate.after``.
         model.is_chosen = True
+        self._habits.add("averages")
         model.note_average(model.x)
         self._applied_locally = False
 
@@ -222,17 +260,27 @@ class Evaluator:
         counts as a local training step. An averaging also includes training if it is the first change after
         ``Node.gradient`` or ``Node.local_update``.
         """
-        # If only the server is evaluated, its current model always counts.
-        is_averaging = self.has_unused_messages or self._averaging or self._schedule.evaluates_server
-        if self._model.awaits_update or not is_averaging:
+        is_averaging = self._is_averaging()
+        has_gradients = self._model.awaits_update
+        if has_gradients or not is_averaging:
             self._model.note_training()
         if is_averaging:
-            self.note_average()
+            self.note_average(is_certain=not has_gradients)
         else:
             self._applied_locally = True
             self._model.clear_cache()
 
-    def end_averaging(self) -> None:
+    def _is_averaging(self) -> bool:
+        """Return whether a call of ``Node.apply`` counts as averaging now."""
+        # If only the server is evaluated, its current model always counts.
+        return self.has_unused_messages or self._averaging or self._schedule.evaluates_server
+
+    def begin_training(self) -> None:
+        """Record that the node starts to train, or to compute a gradient."""
+        self._end_averaging()
+        self.has_unused_messages &= self._has_new_messages
+
+    def _end_averaging(self) -> None:
         """Record that the node has stopped averaging for now, because it starts to train or its round ends.
 
         Evaluation uses the model as it was after the latest averaging. If the node checked for messages and
@@ -252,12 +300,15 @@ class Evaluator:
         Args:
             averagings_before: How often the node had averaged when the round started.
         """
-        self.end_averaging()
+        self._end_averaging()
+        self._has_new_messages = False
         model = self._model
         if model.after_latest_step is not None and self._now() <= self._schedule.limit_ns:
             self.evaluate_before(self._now())
             model.after_training = self._node.finished, model.after_latest_step
         model.after_latest_step, model.awaits_update = None, False
+        if self._applied_locally:
+            self._habits.add("ends_with_apply")
         model.trained |= self._applied_locally
         self._applied_locally = False
         if model.averagings != averagings_before:

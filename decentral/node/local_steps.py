@@ -200,7 +200,7 @@ class LocalSteps:
         vector = self._check_arguments("gradient", batch, at)
         size = len(self._model.whole) if whole else self._node.d
         learner = as_differentiable(self._learner, "gradient")
-        self._evaluator.end_averaging()
+        self._evaluator.begin_training()
 
         def work(poll: Poll | None) -> FloatArray:
             if self._first_gradient_ns is None:

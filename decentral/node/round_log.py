@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from decentral.files.event_log import Value
 from decentral.messages import Kind, Message
@@ -18,25 +18,38 @@ class RoundLog:
     Args:
         node_log: Writes the node's log.
         clock: Provides the node's round and its times.
-        has_staleness: Whether the rounds of received messages can be compared with the node's own round.
+        has_staleness: Whether received messages can be stale.
+        round_ns: The training time per round of a node with normal speed, which is the unit of staleness.
+            It is None on a server, which counts its own rounds since the round of the message.
+        now: Returns the node's time in nanoseconds.
         counts_bytes: Whether the node is an evaluated server, which logs the bytes that it has received.
 
     Attributes:
         fields: The fields that the algorithm has recorded in the current round.
         received_bytes: The bytes that an evaluated server has received, for the traffic to the target.
         unused_count: The number of messages that the algorithm has taken since it last aggregated.
-        unused_round_sum: The sum of the rounds of these messages.
+        unused_round_sum: The sum of the rounds in which these messages were created.
     """
 
     def __init__(
-        self, node_log: NodeLog, clock: RoundClock, *, has_staleness: bool, counts_bytes: bool
+        self,
+        node_log: NodeLog,
+        clock: RoundClock,
+        *,
+        has_staleness: bool,
+        round_ns: int | None,
+        now: Callable[[], int],
+        counts_bytes: bool,
     ) -> None:
         self._node_log = node_log
         self._clock = clock
         self._has_staleness = has_staleness
+        self._round_ns = round_ns
+        self._now = now
         self.counts_bytes = counts_bytes
         self.received_bytes = 0
-        self.unused_count = self.unused_round_sum = 0
+        self.unused_count = 0
+        self.unused_round_sum: float = 0
         self.start_round()
 
     def start_round(self) -> None:
@@ -48,13 +61,14 @@ class RoundLog:
     def note_taken(self, messages: Sequence[Message]) -> None:
         """Record that the algorithm has taken ``messages`` from its receive queue."""
         self.unused_count += len(messages)
-        self.unused_round_sum += sum(message.round for message in messages)
+        self.unused_round_sum += sum(self._list_creation_rounds(messages))
 
     def note_aggregated(self, received: Sequence[Message]) -> None:
         """Record that the algorithm has passed ``received`` to ``Node.update``."""
         self.unused_count = self.unused_round_sum = 0
-        # Answers to requests have no staleness: their round field holds the request's number.
-        self._staleness += self._list_staleness([each.round for each in received if each.kind is not _REPLY])
+        # Answers to requests are averaged when they arrive, so they have no staleness.
+        messages = [each for each in received if each.kind is not _REPLY]
+        self._staleness += self._list_staleness(self._list_creation_rounds(messages))
 
     def note_applied(self) -> None:
         """Record that the algorithm has used the messages that it has taken, in a call of ``Node.apply``."""
@@ -62,11 +76,18 @@ class RoundLog:
             self._applied_staleness += self._list_staleness([self.unused_round_sum / count]) * count
             self.unused_count = self.unused_round_sum = 0
 
+    def _list_creation_rounds(self, messages: Sequence[Message]) -> list[float]:
+        """Return when ``messages`` were created, in the unit of staleness."""
+        if not self._has_staleness or not self._round_ns:
+            return [message.round for message in messages]
+        return [max(message.time_ns, 0) / self._round_ns for message in messages]
+
     def _list_staleness(self, rounds: Sequence[float]) -> list[float]:
         """Return the current staleness of messages that were created in the given ``rounds``."""
         if not self._has_staleness:
             return [0] * len(rounds)
-        return [self._clock.round - round_ for round_ in rounds]
+        now = self._now() / self._round_ns if self._round_ns else self._clock.round
+        return [now - round_ for round_ in rounds]
 
     def write(self, train_loss: float | None) -> None:
         """Write the log line of the round that the node has just completed."""

@@ -30,6 +30,7 @@ class Schedule:
         stops_at_target: Whether the job ends shortly after it has reached the experiment's target.
         evaluates_after_training: Whether to evaluate the model after local training, not after averaging.
         evaluates_server: Whether the job's results are the model and the rounds of its server.
+        round_ns: The training time per round of a node with normal speed, if it is known.
     """
 
     max_rounds: int | None
@@ -40,6 +41,7 @@ class Schedule:
     stops_at_target: bool = False
     evaluates_after_training: bool = False
     evaluates_server: bool = False
+    round_ns: int | None = None
 
     @property
     def may_interrupt_round(self) -> bool:

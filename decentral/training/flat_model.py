@@ -406,7 +406,8 @@ def _convolve_channels_last(
     weight = weight.flatten().view(weight.shape)  # This makes the gradient contiguous too.
     values = weight.permute(0, 2, 3, 1).flatten()
     weight = values.view(outputs, height, width, channels).permute(0, 3, 1, 2)
-    return type(layer)._conv_forward(layer, inputs, weight, bias)
+    result: torch.Tensor = type(layer)._conv_forward(layer, inputs, weight, bias)
+    return result
 
 
 def _count_views(tensor: torch.Tensor) -> int | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -32,7 +33,7 @@ def new(folder: Annotated[Path, typer.Argument(help="The folder for the files of
     try:
         folder.mkdir(0o755, parents=True, exist_ok=True)  # A run warns if others can change its modules.
         for path, template in templates.items():
-            with open(path, "x", encoding="utf-8", opener=lambda *args: os.open(*args, 0o644)) as file:
+            with open(path, "x", encoding="utf-8", opener=partial(os.open, mode=0o644)) as file:
                 file.write(template.read_text(encoding="utf-8").replace(_TEMPLATE_NAME, name))
     except OSError as error:
         raise make_write_error(folder, error) from error

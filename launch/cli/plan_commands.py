@@ -118,7 +118,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         _show_hosts(study, hosts, choice, inline=inline)
         host_cores = [host.cores for host in hosts.hosts]
     tuning_notes = [] if study.tuning is None else tuned_scenario_notes(study.experiment)
-    notes = [
+    notes: list[Note | str] = [
         *map(Note, tuning_notes),
         *collect_notes(study, fallback_notes(engines)),
         # A run identifies its jobs at this point too. Later checks may change the state of the user's code.

@@ -144,6 +144,12 @@ def _find_faults(watch: TrialWatch, first: Prediction, long: JobSpec) -> Iterato
             "copy, which is never trained",
             "make trained layers a part of the task's module, and call requires_grad_(False) on fixed ones",
         )
+    if any(node.has_unclear_averaging for node in watch.nodes):
+        yield (
+            "the algorithm receives messages, but changes its model only with node.apply after computing "
+            "gradients, so it is unclear which model should be evaluated",
+            'set evaluate.after = "training" for a personal model, or average with node.update',
+        )
     if shared := watch.shared_state.list_changed_roots():
         yield (
             f"the nodes of an inline job share {join_with_and(shared)}, but each node process has its own "

@@ -67,6 +67,8 @@ class ServerListener:
 class SkippedEvaluation:
     """The observer's evaluation in a job whose server evaluates the global model itself."""
 
-    def evaluate(self, x: FloatArray, *, final: bool) -> tuple[Scores, dict[str, Value]]:
+    def evaluate(
+        self, x: FloatArray, *, final: bool, predictor: bytes | None = None
+    ) -> tuple[Scores, dict[str, Value]]:
         """Return no metrics and no log fields."""
         return {}, {}

@@ -390,6 +390,7 @@ def build_participant(
             stops_at_target=world.stop_target is not None,
             evaluates_after_training=world.evaluates_after_training and not is_server,
             evaluates_server=world.evaluates_server,
+            round_ns=world.compute.nominal_ns,
         ),
         synchronous=algorithm.synchronous,
         traffic=traffic,

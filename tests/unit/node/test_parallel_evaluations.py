@@ -45,12 +45,12 @@ def holds_up_others(monkeypatch):
         timekeepers.append(scheduler.timekeeper)
         run_scheduler(scheduler)
 
-    def log_and_record(log, snapshot, *arguments):
+    def log_and_record(log, evaluate, snapshot, *arguments):
         if snapshot.time_ns:
             process = timekeepers[-1]._nodes[log._node]
             has_announced = process.advance_request is not None
             results.append(not has_announced and process.promise_ns <= log._communicator.now_ns())
-        log_evaluation(log, snapshot, *arguments)
+        log_evaluation(log, evaluate, snapshot, *arguments)
 
     monkeypatch.setattr(Scheduler, "run", run_and_record)
     monkeypatch.setattr(NodeLog, "_log_evaluation", log_and_record)

@@ -184,6 +184,15 @@ def test_incomparable_runs_are_refused(tmp_path, arm, spec, message):
         combine_runs([write(tmp_path / "1", A), write(tmp_path / "2", arm, **spec)])
 
 
+def test_tuned_sweeps_combine_only_with_each_other(tmp_path):
+    folders = [write(tmp_path / str(seed), A, B, seeds=(seed,), resolved=SWEEP) for seed in (1, 2)]
+    write(folders[0] / "tuning", A, B, resolved=SWEEP)
+    with pytest.raises(ConfigError, match=r"and use \[tune\]"):
+        combine_runs(folders)
+    write(folders[1] / "tuning", A, B, resolved=SWEEP)
+    assert [job.seed for job in combine_runs(folders).jobs] == [1, 2, 1, 2]
+
+
 def test_a_sweep_needs_the_same_seeds_in_all_arms(tmp_path):
     folders = [
         write(tmp_path / str(seed), arm, seeds=(seed,), resolved=SWEEP) for seed, arm in enumerate((A, B))

@@ -107,7 +107,8 @@ def test_each_arm_has_its_own_best_hyperparameters_in_each_scenario(make_sweep):
     ]
     assert list_bold_texts(table) == ["60.00", "40.00"]
     assert headline._describe_sweep(run) == (
-        "Best with nodes = 4: x with train.lr = 2. Best with nodes = 8: x with train.lr = 1."
+        "Best final accuracy with nodes = 4: x with train.lr = 2. "
+        "Best final accuracy with nodes = 8: x with train.lr = 1."
     )
     larger, smaller = sweeps.describe_boundary_optima(run)
     assert larger.startswith("With nodes = 4, x is best with the largest")
@@ -122,7 +123,9 @@ def test_equally_fast_values_are_all_bold_and_are_no_edge_of_the_grid(make_sweep
     assert sweeps.describe_boundary_optima(run) == []
 
 
-@pytest.mark.parametrize(("stopped", "best"), [(False, "Best"), (True, "Fastest to the target")])
+@pytest.mark.parametrize(
+    ("stopped", "best"), [(False, "Best final accuracy"), (True, "Fastest to the target")]
+)
 def test_without_hyperparameters_only_a_significant_winner_is_bold(make_sweep, stopped, best):
     variants = [(arm, [nodes], around(0.5)) for arm in "xy" for nodes in (4, 8)]
     run = make_sweep(SIZES, *variants, stopped=stopped, significant="c")
@@ -239,6 +242,9 @@ def test_grids_ignore_scenarios_and_centralized_training():
         ("data.name", True),
         ("train.lr, mix.rule", False),
         ("train.lr, nodes", True),
+        ("network.concurrency", True),
+        ("network.concurrency, network.contention", True),
+        ("network.concurrency, train.lr", False),
         ("algorithm.server_upload_mbps", True),
     ],
 )

@@ -54,7 +54,7 @@ def test_figure_shows_slow_uplinks_staleness_and_lost_messages():
         [],
         headers={("a", 1): {}},
         uplinks=make_table("uplink", "node rate_bps", (0, 1e6), (1, 5e6)),
-        links=make_table("links", "made dropped_flush dropped_loss", (40, 4, 1)),
+        links=make_table("links", "made dropped_flush dropped_loss dropped_end in_flight", (45, 4, 1, 3, 2)),
     )
     (axes,) = plot_time_use(run).axes
     texts = [text.get_text() for text in axes.texts if text.get_text()]

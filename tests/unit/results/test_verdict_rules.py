@@ -150,7 +150,10 @@ def test_variants_of_a_sweep_lower_the_significance_level(close_run, monkeypatch
     assert sweeps.find_significant_winner(close_run, [best, worse, rival]) is None
     assert sweeps.find_significant_winner(close_run, [best, rival]) is best
     assert "no arm is significantly better" in headline.describe_final_results(close_run)
-    assert headline.build_headline(close_run) == "Best in the sweep, for every arm: train.lr = 0.1."
+    assert (
+        headline.build_headline(close_run)
+        == "Best final accuracy in the sweep, for every arm: train.lr = 0.1."
+    )
     assert sweeps.select_hyperparameters(close_run).arms == {"a": "a1", "b": "b"}
     grids, edge = fairness.list_warnings(close_run)
     assert "(2 for a, 1 for b)" in grids

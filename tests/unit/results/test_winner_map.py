@@ -1,4 +1,4 @@
-"""The map of the fastest arm in a sweep over two keys."""
+"""The map that ranks the arms in a sweep over two keys."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from statistics import geometric_mean
 
 import pytest
 
-from decentral.results.headline import build_headline
+from decentral.results.headline import build_headline, explain_headline
+from decentral.results.rankings import rank_cell
 from decentral.results.winner_map import Outcome, compare_in_cell, plot_winner_map
 from tests.support.hand_made_runs import ARM_NAMES, make_curve_run, make_network, make_table
 
@@ -59,15 +60,43 @@ def test_figure_puts_each_outcome_at_its_values_and_states_the_ratio(run):
     rows = [(job.arm, job.seed, 1e6 * mbps[job.arm] / factor) for job in jobs for factor in (1, 5)]
     network = make_network(headers=headers, uplinks=make_table("uplink", "arm seed rate_bps", *rows))
     (axes,) = plot_winner_map(replace(run, jobs=jobs, network=network)).axes
-    assert {text.get_position(): text.get_text().partition("\n")[0] for text in axes.texts} == {
-        (0, 0): "One",
-        (1, 0): "tie:",
-        (0, 1): r"\$Two\$",
-        (1, 1): "not reached",
+    cells = {}
+    for text in axes.texts:
+        mark = "*" if text.get_fontweight() == "bold" else ""
+        cells.setdefault(tuple(map(round, text.get_position())), []).append(text.get_text() + mark)
+    ratios = [
+        f"{divide_times(FIRST_ARM[0], SECOND_ARM[0]):.2f}",
+        f"{divide_times(FIRST_ARM[1], SECOND_ARM[1]):.2f}",
+    ]
+    assert {place: [text for text in texts if "MB" not in text] for place, texts in cells.items()} == {
+        (0, 0): ["One*", f"1.00{TIMES}*", r"\$Two\$", ratios[0] + TIMES],
+        (1, 0): ["One*", f"1.00{TIMES}*", r"\$Two\$*", f"{ratios[1]}{TIMES}*"],
+        (0, 1): [r"\$Two\$*", f"1.00{TIMES}*", "One", f"≥ 3.16{TIMES}"],
+        (1, 1): ["not reached"],
     }
     # A model has 2 Mbit, so it takes a quarter of a second at 8 Mbit/s.
     assert [label.get_text() for label in axes.get_xticklabels()] == ["8\nratio 4", "32\nratio 16"]
-    assert [label.get_text() for label in axes.get_yticklabels()] == ["1", "5"]
+    assert [label.get_text() for label in axes.get_yticklabels()] == ["none", f"5{TIMES}"]
+    assert axes.get_xlabel().startswith("speed of the fast links")
+
+
+def divide_times(fast, slow):
+    """Return the ratio of two arms' times, which lie in the second before the given ones."""
+    means = [geometric_mean([end - gap for end in ends for gap in (0, 1)]) for ends in (fast, slow)]
+    return means[1] / means[0]
+
+
+def test_each_arm_is_ranked_with_its_best_hyperparameters():
+    rates = [{"train.lr": 1}, {"train.lr": 2}]
+    variants = [("One", rates[0], (6, 6, 6)), ("One", rates[1], (5, 5, 5)), ("Three", {}, NEVER)]
+    variants += [("Two", rates[0], (25, 25, 25)), ("Two", rates[1], (16, 16, 16))]
+    standings = rank_cell(make_sweep(variants, {"train.lr": [1, 2]}), {})
+    assert [(each.arm, each.is_bound, each.is_unbeaten) for each in standings] == [
+        ("One", False, True),
+        ("Two", False, False),
+        ("Three", True, False),
+    ]
+    assert [each.ratio for each in standings] == pytest.approx([1, 12**0.5, 30 / 20**0.5])
 
 
 def test_lead_is_over_the_closest_other_arm_with_its_best_hyperparameters():
@@ -95,9 +124,11 @@ def test_map_needs_two_swept_keys_and_two_arms():
     assert plot_winner_map(make_sweep([("One", cell, NEVER) for cell in CELLS])) is None
 
 
-def test_headline_counts_the_wins_of_each_arm_in_many_scenarios(run):
-    stopped = replace(run, jobs=(replace(run.jobs[0], stopped_s=30.0), *run.jobs[1:]))
-    assert build_headline(stopped) == (
-        "The first arm to reach the target is One in 1 and $Two$ in 1 of the 4 scenarios. No arm is "
-        "significantly better than the others in the remaining 2."
+def test_the_verdict_ranks_the_quantity_of_the_map_and_names_the_other_one(run):
+    two = (divide_times(FIRST_ARM[0], SECOND_ARM[0]) * divide_times(FIRST_ARM[1], SECOND_ARM[1])) ** (1 / 3)
+    assert build_headline(run) == (
+        f"Time to 50 % accuracy, relative to the fastest arm: $Two$ {two:.2f} and One ≥ 1.46 (geometric "
+        "means over 3 of the 4 cells of the map). The first arm to reach the target, with a significant "
+        "lead, is One in 1 and $Two$ in 1 of these cells."
     )
+    assert "best final result" in explain_headline(run)

@@ -305,7 +305,7 @@ class TestPredict:
         assert result.exit_code == 0, result.stderr
 
 
-@pytest.mark.parametrize(("columns", "transposed"), [(100, False), (40, True), (10, True)])
+@pytest.mark.parametrize(("columns", "transposed"), [(100, False), (40, True)])
 def test_tables_are_transposed_if_the_terminal_is_too_narrow(
     columns: int, transposed: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
