@@ -17,8 +17,7 @@ from decentral.results.metrics import find_target, list_cut_off_arms
 from decentral.results.run_data import Run
 from decentral.results.scenarios import is_scenario
 from decentral.results.statistics import Floats
-from decentral.results.sweep_figure import list_tried_values
-from decentral.results.sweeps import Trial, find_sweep_run, list_trials
+from decentral.results.sweeps import Trial, find_sweep_run, list_trials, list_tried_values
 from decentral.results.winners import collect_costs, is_trustworthy
 
 MAX_PANELS = 12

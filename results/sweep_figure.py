@@ -24,7 +24,14 @@ from decentral.results.style import (
     metric_scale,
     new_figure,
 )
-from decentral.results.sweeps import Trial, find_sweep_run, format_swept_value, is_number, list_trials
+from decentral.results.sweeps import (
+    Trial,
+    find_sweep_run,
+    format_swept_value,
+    is_number,
+    list_trials,
+    list_tried_values,
+)
 from decentral.results.tables import format_setting, time_label
 
 _LOG_AXIS_RATIO = 8.0
@@ -178,15 +185,6 @@ def _plot_measure(run: Run, measure: _Measure) -> Figure | None:
         if any(all(list_tried_values(run, arm, entry) for entry in entries) for arm in arms):
             return _plot_heat_maps(run, measure, arms, entries)
     return _plot_curves(run, [(measure, entry) for entry in entries])
-
-
-def list_tried_values(run: Run, arm: str | None, entry: str) -> list[Any]:
-    """Return the values of the swept setting ``entry`` that were tried, in the experiment file's order.
-
-    Only the values for ``arm`` are returned, or the values for all arms if ``arm`` is None.
-    """
-    tried = [trial.values[entry] for trial in list_trials(run) if arm in (None, trial.arm)]
-    return [value for value in run.resolved["sweep"][entry] if value in tried]
 
 
 def _plot_curves(run: Run, panel_specs: Sequence[tuple[_Measure, str]]) -> Figure:

@@ -171,6 +171,15 @@ def list_trials(run: Run) -> tuple[Trial, ...]:
     return tuple(result)
 
 
+def list_tried_values(run: Run, arm: str | None, entry: str) -> list[Any]:
+    """Return the values of the swept setting ``entry`` that were tried, in the experiment file's order.
+
+    Only the values for ``arm`` are returned, or the values for all arms if ``arm`` is None.
+    """
+    tried = [trial.values[entry] for trial in list_trials(run) if arm in (None, trial.arm)]
+    return [value for value in run.resolved["sweep"][entry] if value in tried]
+
+
 def group_by_scenario(run: Run) -> dict[str, list[Trial]]:
     """Group a sweep's results by scenario, which is a combination of swept values that define the problem.
 
