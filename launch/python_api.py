@@ -50,6 +50,7 @@ class FinishedRun(Results):
             DataError: the dataset is not available on this machine.
         """
         import numpy as np
+        import torch
 
         from decentral.launch.earlier_run import read_arguments, reload_experiment
         from decentral.launch.plan.compose import compose_job
@@ -65,7 +66,13 @@ class FinishedRun(Results):
             )
         job = next(job for job in self.logs.jobs if (job.arm, job.seed) == (arm, seed))
         folder, stored_name = job.origin or (self.folder, arm)
-        with isolate_imports(), skip_breakpoints(), use_arguments(read_arguments(folder)):
+        with (
+            isolate_imports(),
+            skip_breakpoints(),
+            use_arguments(read_arguments(folder)),
+            torch.inference_mode(mode=False),
+            torch.enable_grad(),  # Loading a custom task tries a training step.
+        ):
             experiment, changes = reload_experiment(folder)
             for change in changes:
                 warnings.warn(f"{change}: the module may differ from the one that was trained", stacklevel=2)

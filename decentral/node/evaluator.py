@@ -303,6 +303,8 @@ class Evaluator:
         self._end_averaging()
         self._has_new_messages = False
         model = self._model
+        if not model.averagings:
+            self.evaluate_before(self._now())
         if model.after_latest_step is not None and self._now() <= self._schedule.limit_ns:
             self.evaluate_before(self._now())
             model.after_training = self._node.finished, model.after_latest_step

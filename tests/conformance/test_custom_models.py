@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 
+import decentral
 from decentral.errors import ConfigError, DataError
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.schema import IMAGE_TASKS, DataSettings
@@ -84,3 +85,20 @@ def test_attacks_and_personal_layers_work(tmp_path):
     final = [line for line in honest if line["event"] == "evaluation"][-1]
     assert final["test_acc"] > 0.6
     assert 0 <= final["test_backdoor"] <= 1
+
+
+@pytest.mark.slow
+def test_a_trained_model_loads_without_gradients(tmp_path):
+    experiment = {
+        "name": "load",
+        "nodes": 2,
+        "algorithm": "alone",
+        "data": {"name": "digits", "model": f"{image_models.__name__}:make_small"},
+        "train": {"lr": 0.1, "batch": 16, "local_steps": 2, "compile": False},
+        "run": {"max_rounds": 1},
+    }
+    result = decentral.run(experiment, out=tmp_path, executor="inline", report=False)
+    with torch.no_grad():
+        module = result.module("alone", seed=1, node=0)
+    values = torch.cat([parameter.flatten() for parameter in module.parameters()]).tolist()
+    assert set(values) <= set(result.models("alone", 1)[0].tolist())
