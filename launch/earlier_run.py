@@ -16,7 +16,7 @@ from decentral.errors import (
     ConfigError,
 )
 from decentral.files.event_log import read_json
-from decentral.files.old_settings import has_custom_algorithm, mark_legacy_sending
+from decentral.files.old_settings import upgrade_arm
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.watch import RunStatus, read_status
@@ -68,19 +68,7 @@ def load_experiment(folder: RunFolder, name: str = "resolved.json") -> Experimen
         content = json.loads(path.read_text(encoding="utf-8"))
         text = read_original_text(folder)
         for arm in content["arms"]:
-            # Older runs (commit 4ed473b) lack this key and never compiled.
-            arm["train"].setdefault("compile", False)
-            mark_legacy_sending(arm)
-            arm["run"].setdefault("legacy_models", has_custom_algorithm(arm))
-            data = arm["data"]
-            if data:  # Up to commit b7fd7f77, some names in files and tasks had another meaning.
-                data.setdefault("legacy_inputs", True)
-            if data and data["partition"]["name"] == "file" and data["validation"]:
-                # Up to commit a525c882, partition files did not count the validation samples.
-                data["partition"]["settings"].setdefault("numbering", "without_validation")
-            if arm["network"]["name"] == "star":  # Up to a525c882, stragglers had this fixed minimum.
-                star = arm["network"]["settings"]
-                star.setdefault("min_mbps", min(1.0, star["fast_mbps"]) if star["stragglers"] else None)
+            upgrade_arm(arm)
         return Experiment.model_validate_json(json.dumps({**content, "source": text}))
     except OSError as error:
         raise ConfigError(

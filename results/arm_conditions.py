@@ -65,7 +65,7 @@ class Conditions:
         """The settings by their dotted keys, without those that do not affect the job's conditions."""
         defaults = {"mobility.name": None, "train.threads": 1, "data.public_samples": 0}
         values: dict[str, Any] = defaults | dict(_flatten(self.settings))
-        unused = ["data.verify"]
+        unused = ["data.verify", "data.legacy_inputs"]
         if not values.get("compute.slow_nodes"):
             unused += ["compute.slow_factor", "compute.slow_which"]
         if values.get("network.stragglers") == 0:

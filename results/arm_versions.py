@@ -23,10 +23,11 @@ from decentral.results.run_data import Job, StoredRun
 _IGNORED_KEYS = (
     *("name", "checkpoint.", "data.legacy_inputs", "run.legacy_models", "train.together", "run.save_models"),
     *("run.liveness_timeout_s", "run.on_node_failure", "run.outage_timeout_s", "run.failure_deadline_s"),
+    "train.compile",  # It changes only the rounding.
 )
 """The prefixes of the settings that do not distinguish two arms."""
 _IMPLIED_VALUES = {
-    **{"train.precision": "float32", "train.compile": True, "evaluate.after": "averaging"},
+    **{"train.precision": "float32", "evaluate.after": "averaging"},
     **{"data.model": "gn_lenet", "data.partition.numbering": "dataset", "algorithm.accumulate": True},
     "algorithm.weights": "equal",
 }

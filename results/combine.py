@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
 from typing import Any, TypeAlias
 
 from decentral.errors import ConfigError, format_ranges, join_with_and
+from decentral.files.old_settings import upgrade_arm
 from decentral.results.arm_versions import ArmVersion
 from decentral.results.code_versions import describe_code_edits
 from decentral.results.read import open_run, read_logs
@@ -104,14 +106,17 @@ def _normalize_settings(arm: Mapping[str, Any], paths: Mapping[str, str]) -> dic
         return table | {key: paths.get(str(value), value) for key, value in table.items() if key != "name"}
 
     settings: dict[str, Any] = json.loads(json.dumps(arm), object_hook=replace_paths)
+    with suppress(KeyError):  # An incomplete record is compared as it is.
+        upgrade_arm(settings)
     network = settings["network"].get("settings", {})
     if "overhead_ms" in network:
         network |= {"tcp": False, "tcp_window_bytes": None, "sharing_tolerance": None} | network
     if settings["network"]["name"] == "star" and network.get("stragglers"):
         mean_mbps = network["fast_mbps"] / network["straggler_factor"]
-        # Up to a525c882, the deviation was stored as a number, and a fixed minimum affected slow links.
+        # Up to a525c882, the deviation was stored as a number. Its fixed minimum affected only slow links.
         network["sd_mbps"] = min(0.5, mean_mbps / 2) if network["sd_mbps"] is None else network["sd_mbps"]
-        network.setdefault("min_mbps", min(1.0, network["fast_mbps"]) if mean_mbps < 2.5 else None)
+        if network.get("min_mbps") == 1.0 and mean_mbps >= 2.5:
+            network["min_mbps"] = None
     return settings
 
 

@@ -24,3 +24,19 @@ def mark_legacy_sending(arm: dict[str, Any]) -> None:
     """Add ``run.legacy_sending`` to an arm of ``resolved.json`` from version 0.3.0 or earlier."""
     if "run" in arm:
         arm["run"].setdefault("legacy_sending", depends_on_sending_rule(arm.get("network", {})))
+
+
+def upgrade_arm(arm: dict[str, Any]) -> None:
+    """Add the keys that an arm of ``resolved.json`` lacks, wherever today's default has another meaning."""
+    arm["train"].setdefault("compile", False)  # Commit 4ed473b never compiled.
+    mark_legacy_sending(arm)
+    arm["run"].setdefault("legacy_models", has_custom_algorithm(arm))
+    data = arm["data"]
+    if data:  # Up to commit b7fd7f77, some names in files and tasks had another meaning.
+        data.setdefault("legacy_inputs", True)
+    if data and data["partition"]["name"] == "file" and data["validation"]:
+        # Up to commit a525c882, partition files did not count the validation samples.
+        data["partition"]["settings"].setdefault("numbering", "without_validation")
+    if arm["network"]["name"] == "star":  # Up to a525c882, stragglers had this fixed minimum.
+        star = arm["network"]["settings"]
+        star.setdefault("min_mbps", min(1.0, star["fast_mbps"]) if star["stragglers"] else None)

@@ -14,7 +14,9 @@ from typer.testing import CliRunner
 import decentral as dc
 from decentral.errors import ConfigError
 from decentral.launch.cli import app
+from decentral.launch.earlier_run import load_experiment
 from decentral.launch.plan.study import load_study_file
+from decentral.launch.run_folder.folder import RunFolder
 from decentral.results.combine import _group_versions, _list_versions, combine_runs
 from decentral.results.compare import build_summary, compare_pairs
 from decentral.results.fairness import list_warnings
@@ -213,6 +215,17 @@ def test_keys_that_a_release_lacks_are_no_difference(tmp_path, release):
     new = write(tmp_path / "new", seeds=(2,), resolved=resolved)
     jobs = [{"arm": arm["name"], "seed": 2, "folder": "none", "state": "waiting"} for arm in resolved["arms"]]
     (new / "manifest.json").write_text(json.dumps({"v": 1, "jobs": jobs}))
+    assert group(old, new) == ([arm["name"] for arm in resolved["arms"]], "")
+
+
+@pytest.mark.parametrize("release", ["4ed473b", "4cd385f7", "a525c882", "b7fd7f77", "a36ba498"])
+def test_a_released_run_has_the_settings_of_its_repeat(tmp_path, release):
+    old = unpack(release, tmp_path) / "all"
+    resolved = load_experiment(RunFolder(old)).resolved()
+    new = write(tmp_path / "new", seeds=(2,), resolved=resolved)
+    jobs = [{"arm": arm["name"], "seed": 2, "folder": "none", "state": "waiting"} for arm in resolved["arms"]]
+    files = json.loads((old / "manifest.json").read_text()).get("files")
+    (new / "manifest.json").write_text(json.dumps({"v": 1, "jobs": jobs, "files": files}))
     assert group(old, new) == ([arm["name"] for arm in resolved["arms"]], "")
 
 
