@@ -129,7 +129,7 @@ class Evaluator:
         This call only fixes the model. ``NodeLog`` computes the metrics once other nodes can advance.
         """
         if self.next_point_ns < before_ns:
-            self._evaluate_version(*self._get_version(), before_ns)
+            self._evaluate_version(*self._get_version(), before_ns, skips=self._awaits_first_averaging())
 
     def evaluate_before_averaging(self) -> None:
         """Like ``evaluate_before``, for a node that averages now.
@@ -137,7 +137,7 @@ class Evaluator:
         If this is its first averaging, the node has waited for it, so its locally trained model is skipped.
         """
         if self.next_point_ns < self._now():
-            self._evaluate_version(*self._get_version(), self._now(), is_waiting=True)
+            self._evaluate_version(*self._get_version(), self._now(), skips=self._is_only_trained())
 
     def evaluate_before_update(self) -> None:
         """Like ``evaluate_before``, for a node that calls ``Node.apply`` now."""
@@ -156,11 +156,20 @@ class Evaluator:
         x, averagings = self._get_version()
         if x is self._model.whole:  # Averaging changes this vector in place.
             x = x.copy()
+        skips = self._awaits_first_averaging()
         yield
         before_ns = max(self._now(), until_ns)
         _, averagings_now = self._get_version()
         if averagings_now != averagings and self.next_point_ns < before_ns:
-            self._evaluate_version(x, averagings, before_ns)
+            self._evaluate_version(x, averagings, before_ns, skips=skips)
+
+    def _is_only_trained(self) -> bool:
+        """Return whether the model to evaluate has local steps, but has never been averaged."""
+        _, averagings = self._get_version()
+        return not averagings and (self._model.trained or self._applied_locally)
+
+    def _awaits_first_averaging(self) -> bool:
+        return self._is_only_trained() and (not self._node.finished or self._averages_with_partners())
 
     def _get_version(self) -> tuple[FloatArray, int]:
         """Return the model to evaluate, and its number as described for ``evaluated_averagings``."""
@@ -169,18 +178,17 @@ class Evaluator:
         round_, x = self._model.after_training  # This model changes with rounds, not with averagings.
         return x, -1 - round_
 
-    def _evaluate_version(
-        self, x: FloatArray, averagings: int, before_ns: int, *, is_waiting: bool = False
-    ) -> None:
-        """Evaluate ``x`` for the next scheduled time, and skip the other times before ``before_ns``."""
+    def _evaluate_version(self, x: FloatArray, averagings: int, before_ns: int, *, skips: bool) -> None:
+        """Evaluate ``x`` for the next scheduled time, and skip the other times before ``before_ns``.
+
+        With ``skips``, all these times are skipped, so the node's latest evaluation still counts.
+        """
         step_ns = self._schedule.test_every_ns
         if step_ns is None:
             return
         at_ns = self.next_point_ns
         self.next_point_ns = ceil(before_ns / step_ns) * step_ns
-        if not averagings and (is_waiting or not self._node.finished or self._averages_with_partners()):
-            return  # The node's latest evaluation still counts, which is usually that of the initial model.
-        if averagings != self.evaluated_averagings or not averagings:
+        if not skips and (averagings != self.evaluated_averagings or not averagings):
             self.evaluated_averagings = averagings
             self._node_log.evaluate(
                 self._node.finished,
@@ -303,7 +311,7 @@ class Evaluator:
         self._end_averaging()
         self._has_new_messages = False
         model = self._model
-        if not model.averagings:
+        if self._awaits_first_averaging():
             self.evaluate_before(self._now())
         if model.after_latest_step is not None and self._now() <= self._schedule.limit_ns:
             self.evaluate_before(self._now())

@@ -1,7 +1,8 @@
 """Save the result of each job of a run as one CSV file: ``python docs/curves/export_jobs.py RUN NAME``.
 
 The file is docs/curves/NAME.csv. It has the swept or tuned values of each job, and three columns of
-summary.csv: the final metric, and the two evaluations between which the job reached the target.
+summary.csv: the final metric, and the two evaluations between which the job reached the target. The last two
+columns have the bytes that a node had sent at these evaluations.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ from pathlib import Path
 import pandas as pd
 
 from decentral.results.compare import summarize_jobs
+from decentral.results.metrics import traffic_to_target
 from decentral.results.read import read_run
 
-RESULTS = ["seed", "node_avg", "below_target_s", "time_to_target"]
+RESULTS = ["seed", "node_avg", "below_target_s", "time_to_target", "below_bytes", "bytes"]
 
 
 def export_jobs(folder: Path, file: Path) -> None:
@@ -22,8 +24,10 @@ def export_jobs(folder: Path, file: Path) -> None:
     run = read_run(folder)
     if not run.complete:
         raise SystemExit(f"{folder} is incomplete; resume it first")
+    jobs = summarize_jobs(run)
+    traffic = traffic_to_target(run, jobs["target"].max())[["arm", "seed", "below_bytes", "bytes"]]
     rows = []
-    for job in summarize_jobs(run).to_dict("records"):
+    for job in jobs.merge(traffic, on=["arm", "seed"], how="left").to_dict("records"):
         variant = run.resolved["variants"].get(job["arm"], {"arm": job["arm"], "values": {}})
         rows.append({**{name: job[name] for name in RESULTS}, "arm": variant["arm"], **variant["values"]})
     table = pd.DataFrame(rows)

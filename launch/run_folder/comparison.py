@@ -45,7 +45,8 @@ def compare_runs(original: Path, repetition: Path, *, same_version: bool) -> lis
     """Compare the final models and the logs of every job in two run folders.
 
     Unless both runs were made by the ``same_version`` of decentral, log fields that only the repetition has
-    are ignored, because the older version did not log them.
+    are ignored, because the older version did not log them. So is the staleness, which version 0.3.0 defined
+    differently.
 
     Raises:
         ConfigError: a manifest is damaged.
@@ -164,6 +165,8 @@ def _compare_logs(old: Path, new: Path, *, same_version: bool) -> Iterator[str]:
             if len(ones) != len(others):
                 counts.append(f"{name} has {len(others)} {kind} events instead of {len(ones)}")
             keys = {key: None for event in (ones + others if same_version else ones) for key in event}
+            if not same_version:
+                keys.pop("staleness", None)
             for one, other in zip(ones, others, strict=False):
                 for key in keys if one != other else ():
                     if one.get(key) != other.get(key):

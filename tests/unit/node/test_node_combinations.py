@@ -333,7 +333,7 @@ def test_averaging_during_a_wait_is_evaluated_from_the_end_of_the_wait():
     for _ in node.rounds():
         pause(node, 120)
     node.end()
-    assert log.curve == [(0, 0), (150, 4)]
+    assert log.curve == [(0, 0), (50, 0), (150, 4)]
 
 
 def test_finished_node_keeps_averaging_and_is_evaluated_last():
@@ -448,7 +448,7 @@ def test_last_averaging_before_an_absence_is_hidden_if_the_node_rejoins_after_th
     node, _, log = make_node({70: model(1, 8, kind=Kind.REQUEST)}, pace=pace, schedule=schedule)
     node.serve(pair_average)
     run_to_end(node, train)
-    assert {0: 0, 100: 0} | dict(log.curve) == {0: 0, 100: evaluated}
+    assert log.curve == [(0, 0), (50, 0), (100, evaluated)]
 
 
 @pytest.mark.parametrize(("events", "end_ns"), [({}, 90), ({70: model(1, 8, t=1, kind=Kind.REPLY)}, 500)])

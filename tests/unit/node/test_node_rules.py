@@ -208,7 +208,7 @@ def test_only_a_time_limit_or_a_target_can_interrupt_a_round(settings, expected)
         ({"max_rounds": 2, "test_every_ns": 100, "limit_ns": 200}, [(0, 0), (100, 1)]),
         ({"max_rounds": 2, "test_every_ns": 100, "limit_ns": 201}, [(0, 0), (100, 1), (200, 2)]),
         ({"max_rounds": 2, "test_every_ns": 150}, [(0, 0), (150, 1), (300, 2)]),
-        ({"max_rounds": 2, "test_every_ns": 40}, [(0, 0), (120, 1), (200, 2)]),
+        ({"max_rounds": 2, "test_every_ns": 40}, [(0, 0), (40, 0), (120, 1), (200, 2)]),
     ],
 )
 def test_evaluations_follow_the_schedule_and_end_before_the_limit(schedule, curve):
@@ -219,7 +219,7 @@ def test_evaluations_follow_the_schedule_and_end_before_the_limit(schedule, curv
 def test_evaluation_uses_the_latest_average_and_skips_an_unchanged_one():
     """The nodes average at 110 and at 220. The training ends at 100 and at 210."""
     _, log = play(train_and_average, synchronous=True, max_rounds=2, test_every_ns=5)
-    assert log.curve == [(0, 0), (110, 501), (220, 502)]
+    assert log.curve == [(0, 0), (5, 0), (110, 501), (220, 502)]
 
 
 @pytest.mark.parametrize(("limit_ns", "model"), [(199, 1), (200, 2)])
