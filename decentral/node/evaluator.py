@@ -129,7 +129,7 @@ class Evaluator:
         This call only fixes the model. ``NodeLog`` computes the metrics once other nodes can advance.
         """
         if self.next_point_ns < before_ns:
-            self._evaluate_version(*self._get_version(), before_ns, skips=self._awaits_first_averaging())
+            self._evaluate_version(*self._get_version(), before_ns, skips=self.awaits_first_averaging())
 
     def evaluate_before_averaging(self) -> None:
         """Like ``evaluate_before``, for a node that averages now.
@@ -156,7 +156,7 @@ class Evaluator:
         x, averagings = self._get_version()
         if x is self._model.whole:  # Averaging changes this vector in place.
             x = x.copy()
-        skips = self._awaits_first_averaging()
+        skips = self.awaits_first_averaging()
         yield
         before_ns = max(self._now(), until_ns)
         _, averagings_now = self._get_version()
@@ -168,7 +168,8 @@ class Evaluator:
         _, averagings = self._get_version()
         return not averagings and (self._model.trained or self._applied_locally)
 
-    def _awaits_first_averaging(self) -> bool:
+    def awaits_first_averaging(self) -> bool:
+        """Return whether the node's initial model still counts, although the node has trained."""
         return self._is_only_trained() and (not self._node.finished or self._averages_with_partners())
 
     def _get_version(self) -> tuple[FloatArray, int]:
@@ -311,7 +312,7 @@ class Evaluator:
         self._end_averaging()
         self._has_new_messages = False
         model = self._model
-        if self._awaits_first_averaging():
+        if self.awaits_first_averaging():
             self.evaluate_before(self._now())
         if model.after_latest_step is not None and self._now() <= self._schedule.limit_ns:
             self.evaluate_before(self._now())

@@ -135,6 +135,7 @@ class Rejoiner:
         with self._evaluator.hide_averagings(until_ns=self._limit_ns):
             self._clock.idle_until(end_ns)
         has_new_model = self._model.averagings != averagings or self._model.would_undo_evaluated_model()
+        has_new_model |= self._evaluator.awaits_first_averaging()
         if has_new_model and self._model.after_training is None and self._requests.rule is None:
             # Such a node gets its final evaluation when it stops, and the curves continue with that model.
             self._clock.idle_until(self._limit_ns)

@@ -27,7 +27,6 @@ CASES = {
     "fedavgm": ({"name": "fedavgm:FedAvgM", "momentum": 0.5}, {}, "fedavg"),
     "server_fedprox": ("server_fedprox:FedProx", {}, "fedavg"),
     "scaffold": ("scaffold:Scaffold", {}, "fedavg"),
-    "push": ("push:Push", {}, None),
     "my_algorithm": ("my_algorithm:Push", {}, None),
     "my_muffliato": ({"name": "my_muffliato:Muffliato", "noise_std": 0.003, "gossip_steps": 3}, RING, None),
     "fedprox": ({"name": "fedprox:FedProx", "mu": 1.0}, RING, "dpsgd"),
@@ -63,12 +62,9 @@ def folder(tmp_path_factory):
         ):
             if ".rounds()" in source or "(FedAvg)" in source:
                 (folder / name).write_text(source, encoding="utf-8")
-    assert {path.stem for path in folder.iterdir()} == {
-        *CASES,
-        "dp_sgd",
-        "argus",
-        "baselines",
-    }  # Argus needs images.
+    shutil.copy(ROOT / "launch/templates/my_algorithm.py.txt", folder / "my_algorithm.py")
+    others = {"dp_sgd", "argus", "fedproto", "baselines"}  # Argus needs images, and FedProto a deeper model.
+    assert {path.stem for path in folder.iterdir()} == {*CASES, *others}
     return folder
 
 

@@ -87,7 +87,7 @@ def test_wheel_has_every_source_file_and_page(checkout: Path, tmp_path: Path) ->
     """The wheel is built from the source distribution, so the test covers both."""
     patterns = ["decentral/**/*.py", "docs/**/*.md", "launch/experiments/**/*.toml", "results/templates/*"]
     patterns += [f"{name}/**/*.py" for name in LINKS if name != "docs"]
-    patterns += ["decentral/py.typed", "decentral/**/*.json", "launch/cluster.sbatch"]
+    patterns += ["decentral/py.typed", "decentral/**/*.json", "launch/cluster.sbatch", "launch/templates/*"]
     expected = {
         "decentral/" + path.relative_to(checkout).as_posix().removeprefix("decentral/"): path.read_bytes()
         for pattern in patterns
