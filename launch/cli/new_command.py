@@ -12,6 +12,7 @@ import typer
 
 from decentral.errors import ConfigError
 from decentral.files.atomic_write import make_write_error
+from decentral.files.names import list_files
 from decentral.launch.cli.output import echo, handle_errors, program_command
 from decentral.shell import format_command
 
@@ -26,14 +27,14 @@ def new(folder: Annotated[Path, typer.Argument(help="The folder for the files of
 
     The command overwrites no file.
     """
-    templates = {folder / path.stem: path for path in sorted(_TEMPLATES.glob("*.txt"))}
+    templates = {folder / path.stem: path for path in list_files(_TEMPLATES, "*.txt")}
     if existing := [path.name for path in templates if os.path.lexists(path)]:
         raise ConfigError(f"{folder} already has {', '.join(existing)}; choose another folder")
     name = "-".join(re.findall("[A-Za-z0-9_]+", folder.resolve().name))[:40] or _TEMPLATE_NAME
     try:
         folder.mkdir(0o755, parents=True, exist_ok=True)  # A run warns if others can change its modules.
         for path, template in templates.items():
-            with open(path, "x", encoding="utf-8", opener=partial(os.open, mode=0o644)) as file:
+            with open(path, "x", encoding="utf-8", newline="\n", opener=partial(os.open, mode=0o644)) as file:
                 file.write(template.read_text(encoding="utf-8").replace(_TEMPLATE_NAME, name))
     except OSError as error:
         raise make_write_error(folder, error) from error

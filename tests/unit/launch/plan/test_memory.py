@@ -161,7 +161,7 @@ class TestCommands:
 
     def test_validate_only_warns(self, call) -> None:
         output = call("validate")
-        assert "optimizer state 2.47 MB" in output  # 100 nodes with 6,186 parameters
+        assert "optimizer state" not in output  # Its 2.47 MB are less than 1 % of the job.
         assert "WARNING: decentral run would refuse to start on this machine: 100 nodes" in output
         assert re.search("may run out of memory: .* --executor inline", call("validate", free=1.5e9))
 
