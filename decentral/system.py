@@ -53,6 +53,9 @@ DEFINES_REFERENCE_ROUNDING = sys.platform == "linux"
 COUNTS_CPU_TIME_OF_CHILDREN = sys.platform != "win32"
 """Whether ``os.times`` includes the CPU time of child processes that have ended."""
 
+HAS_INTERVAL_TIMERS = sys.platform != "win32"
+"""Whether ``signal.setitimer`` exists."""
+
 HAS_STABLE_HOST_NAME = sys.platform != "darwin"
 """Whether the machine keeps its name while it runs. A Mac takes its name from the network that it joins."""
 

@@ -8,7 +8,8 @@ from decentral.results.run_data import Run
 
 def describe_own_evaluation(run: Run) -> str:
     """Return a sentence that names the arms with their own evaluation, or "" if there are none."""
-    found = set(run.evaluations.loc[run.evaluations["own_evaluation"], "arm"])
+    rows = run.evaluations.reindex(columns=["arm", "own_evaluation"])  # A program may build a run without it.
+    found = set(rows.loc[rows["own_evaluation"].eq(True), "arm"])
     if not (arms := [arm for arm in run.arms if arm in found]):
         return ""
     subject = f"{arms[0]} has its" if len(arms) == 1 else f"{join_with_and(arms)} have their"

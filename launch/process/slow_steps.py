@@ -12,6 +12,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from decentral.system import HAS_INTERVAL_TIMERS
+
 _MAX_SILENCE_S = 2.5
 _MIN_STEP_S = 0.5
 _shown_s = time.monotonic()
@@ -27,7 +29,7 @@ def announce_if_slow(activity: str) -> Iterator[None]:
         with suppress(OSError):
             os.write(2, f"{activity} ...\n".encode())
 
-    has_timer = hasattr(signal, "setitimer") and threading.current_thread() is threading.main_thread()
+    has_timer = HAS_INTERVAL_TIMERS and threading.current_thread() is threading.main_thread()
     if not (has_timer and os.isatty(2) and signal.getsignal(signal.SIGALRM) is signal.SIG_DFL):
         yield
         return

@@ -242,7 +242,7 @@ def test_report_shows_the_metric_after_local_steps_and_after_averaging(tmp_path:
     html = " ".join(render_report(run, ()).split())
     assert "after local steps (%)" in html
     assert "any training since its latest aggregation" in html
-    assert "trained_avg" not in build_summary(run)
+    assert build_summary(run)["trained_avg"].iloc[-1] == pytest.approx(values["trained_avg"][3:].mean())
 
 
 @pytest.mark.slow
@@ -263,7 +263,7 @@ def test_report_shows_the_backdoor_success_rate(tmp_path: Path) -> None:
     html = " ".join(render_report(run, ()).split())
     assert "backdoor success (%)" in html
     assert "when the attacker's trigger is added" in html
-    assert "backdoor" not in build_summary(run)
+    assert build_summary(run)[["backdoor", "backdoor_ci"]].iloc[-1].tolist() == pytest.approx([0.2, 0])
 
 
 def test_terminal_rows_match_their_headings_and_mark_the_best(tmp_path: Path) -> None:
