@@ -47,7 +47,7 @@ CASES = {
     ),
 }
 """For each module, the algorithm, its further settings, and a built-in algorithm with the same statistics."""
-NO_MOMENTUM = "kept.velocity[server.statistics] = 0"
+SERVER_STEP = "server.apply(self.momentum * kept.velocity)"
 
 
 @pytest.fixture(scope="module")
@@ -113,8 +113,10 @@ def test_dp_sgd_refuses_statistics_that_would_reveal_the_samples(folder):
 
 def test_momentum_on_the_statistics_learns_and_gets_one_warning(folder, capfd):
     source = (folder / "fedavgm.py").read_text(encoding="utf-8")
-    assert NO_MOMENTUM in source
-    (folder / "overshooting.py").write_text(source.replace(NO_MOMENTUM, ""), encoding="utf-8")
+    assert SERVER_STEP in source
+    # An algorithm that reads `statistics` is responsible for them.
+    source = source.replace(SERVER_STEP, f"server.statistics; {SERVER_STEP}")
+    (folder / "overshooting.py").write_text(source, encoding="utf-8")
     algorithm = {"name": "overshooting:FedAvgM", "momentum": 0.5}
     run = run_arms(folder, [{"name": "overshooting", "algorithm": algorithm, "train.local_steps": 8}], (1, 2))
     assert_learns(run, "overshooting")
