@@ -146,24 +146,31 @@ def test_gains_over_both_versions_of_swift_match_their_curves() -> None:
 def test_winner_map_follows_from_the_stored_times() -> None:
     """Recompute each cell with SciPy's t-test. The SVG file has every drawn line of text in a comment."""
     cells = defaultdict(lambda: defaultdict(list))
+    columns = ("below_target_s", "time_to_target", "below_bytes", "bytes")
     for row in read_rows(CURVES / "winner-map.csv"):
-        cell = row["network.contention"], row["network.straggler_factor"], row["network.fast_mbps"]
-        cells[cell][row["arm"]].append((float(row["below_target_s"]), float(row["time_to_target"])))
+        cell = row["network.tcp"], row["compute.slow_factor"], row["network.straggler_factor"]
+        cells[cell][row["arm"]].append([float(row[name]) for name in columns])
     expected = []
-    for times in cells.values():
-        logs = {arm: np.log(bounds) for arm, bounds in times.items()}
-        assert [len(each) for each in logs.values()] == [5] * 5
-        leader, *rivals = sorted(times, key=lambda arm: fmean(high for _, high in times[arm]))
-        tests = {arm: ttest_rel(logs[arm][:, 0], logs[leader][:, 1], alternative="greater") for arm in rivals}
-        tied = [leader, *(arm for arm in rivals if tests[arm].pvalue > 0.025)]
-        if len(tied) == 1:
-            lead = min(np.exp(logs[arm].mean() - logs[leader].mean()) for arm in rivals)
-            expected += [leader, f"{lead:.2f}\N{MULTIPLICATION SIGN}"]
-        else:
-            expected += ["tie:", *tied] if len(tied) <= 3 else [f"tie of {len(tied)} arms"]
+    ratios = defaultdict(list)
+    winners = []
+    for jobs in cells.values():
+        logs = {arm: np.log(np.array(rows)[:, :2]) for arm, rows in jobs.items()}
+        assert [len(each) for each in logs.values()] == [10] * 5
+        leader, *rivals = sorted(logs, key=lambda arm: logs[arm].mean())
+        tests = [ttest_rel(logs[arm][:, 0], logs[leader][:, 1], alternative="greater") for arm in rivals]
+        if all(test.pvalue < 0.025 for test in tests):
+            winners.append(leader)
+        for arm in (leader, *rivals):
+            ratios[arm].append(np.exp(logs[arm].mean() - logs[leader].mean()))
+            megabytes = np.array(jobs[arm])[:, 2:].mean() / 1e6
+            expected += [arm, f"{ratios[arm][-1]:.2f}\N{MULTIPLICATION SIGN}", f"{megabytes:#.2g} MB"]
     texts = re.findall(r"<!-- (.*?) -->", (CURVES / "winner-map.svg").read_text(encoding="utf-8"))
-    assert len(cells) == 18
+    assert len(cells) == 12
     assert [text for text in texts if text in expected] == expected
+    page = (ROOT / "docs/results/studies.md").read_text(encoding="utf-8")
+    assert f"faster than all others in {winners.count('DivShare')} cells" in page
+    for arm, values in ratios.items():
+        assert f"{arm} {np.exp(np.log(values).mean()):.2f}" in page
 
 
 def test_movielens_with_long_rounds_matches_the_stored_results() -> None:
