@@ -334,3 +334,16 @@ def test_download_fetches_the_requested_dataset_version(
     for arguments, version in (((), "latest-small"), (("--set", "version=100k"), "100k")):
         result = cli("download", "movielens", *arguments)
         assert (result.exit_code, result.stdout) == (0, f"movielens: {tmp_path / version}\n")
+
+
+def test_a_table_that_fits_in_no_direction_is_printed_as_records(monkeypatch, capsys):
+    for name, value in {"FORCE_COLOR": "1", "TERM": "xterm", "COLUMNS": "10"}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    print_table(
+        ["arm", "a long heading", "another long heading"], [["Mosaic", "1.25", "2"], ["EL", "3", "4"]]
+    )
+    text = re.sub(r"\x1b\[[\d;]*m", "", capsys.readouterr().out)
+    assert " ".join(text.split()) == (
+        "Mosaic a long heading: 1.25; another long heading: 2 EL a long heading: 3; another long heading: 4"
+    )
