@@ -18,6 +18,7 @@ _REST = "*"
 
 # Old module -> old name -> new location, as "module", "module:name" or ":name". All modules are relative to
 # `decentral`. The entry "*" is the new path of a module that has moved. It is the default for all its names.
+# If the module was split, this entry lists the parts, separated by spaces.
 ALIASES: Mapping[str, Mapping[str, str]] = {
     "": {"aligned": ":aligned_zeros"},
     "cells": {"*": "files.table_cells"},
@@ -429,26 +430,41 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "Begin": ":JobStart", "ClockAsked": ":ClockRequest", "ClockTold": ":ClockReply",
         "Order": ":CheckpointCommand", "Present": ":WorkerReady", "Report": ":WorkerReport",
     },
-    "results.accountant": {"*": "results.privacy_accountant", "guarantees": ":describe_guarantees"},
+    "results.accountant": {"*": "results.analysis.privacy_accountant", "guarantees": ":describe_guarantees"},
     "results.answer": {
-        "*": "results.headline", "Brief": ":TerminalSummary", "LITTLE_POINTS": ":MIN_HEADROOM_GAIN",
+        "*": "results.reporting.headline", "Brief": ":TerminalSummary", "LITTLE_POINTS": ":MIN_HEADROOM_GAIN",
         "LITTLE_SHARE": ":MIN_RELATIVE_GAIN", "MOST_CONDITIONS": ":MAX_LISTED_SCENARIOS",
         "answer": ":build_headline", "ends": ":describe_final_results", "in_brief": ":summarize_for_terminal",
         "traffic": ":describe_traffic", "unlearned": ":describe_lack_of_learning",
     },
+    "results.arm_conditions": {"*": "results.reading.arm_conditions"},
+    "results.arm_versions": {"*": "results.reading.arm_versions"},
+    "results.assumptions": {"*": "results.analysis.assumptions"},
+    "results.code_versions": {"*": "results.reading.code_versions"},
+    "results.columns": {"*": "results.analysis.columns"},
+    "results.combine": {"*": "results.reading.combine"},
     "results.compare": {
-        "CURVE": ":CURVE_STATISTICS", "LAST": ":LAST_EVALUATIONS", "NOTHING": ":NO_EVALUATION",
-        "ROUNDING": "results.statistics:ROUNDING_TOLERANCE", "ROUNDING_TOLERANCE": "results.statistics",
-        "best_arms": "results.winners:find_best_arms", "find_best_arms": "results.winners",
+        "*": "results.analysis.compare", "CURVE": ":CURVE_STATISTICS", "LAST": ":LAST_EVALUATIONS",
+        "NOTHING": ":NO_EVALUATION", "ROUNDING": "results.analysis.statistics:ROUNDING_TOLERANCE",
+        "ROUNDING_TOLERANCE": "results.analysis.statistics",
+        "best_arms": "results.analysis.winners:find_best_arms", "find_best_arms": "results.analysis.winners",
         "arm_values": ":select_counted_jobs", "best_and_last": ":summarize_curves", "by_result": ":rank_arms",
         "comparable": ":is_comparable", "comparison": ":compare_arms",
         "final_scores": ":collect_final_metrics", "paired": ":compare_pairs", "per_seed": ":summarize_jobs",
         "summary": ":build_summary",
     },
-    "results.conditions": {"*": "results.scenarios", "is_condition": ":is_scenario"},
-    "results.curves": {"find_metric_columns": "results.metrics:find_metric_columns"},
+    "results.conditions": {"*": "results.reading.scenarios", "is_condition": ":is_scenario"},
+    "results.csv_text": {"*": "results.reporting.csv_text"},
+    "results.curves": {
+        "*": "results.plots.curves", "find_metric_columns": "results.analysis.metrics:find_metric_columns",
+    },
+    "results.distributions": {"*": "results.plots.distributions"},
+    "results.evaluations": {"*": "results.reading.evaluations"},
+    "results.event_table": {"*": "results.reading.event_table"},
+    "results.export": {"*": "results.reporting.export"},
+    "results.fairness": {"*": "results.analysis.fairness"},
     "results.figures": {
-        "consensus": ":plot_consensus", "fate_bars": ":plot_message_outcomes",
+        "*": "results.plots.figures", "consensus": ":plot_consensus", "fate_bars": ":plot_message_outcomes",
         "final_distribution": ":plot_final_distribution", "loss_over_rounds": ":plot_loss",
         "reading": ":explain_curves", "rows_of_nodes": ":plot_partition",
         "score_over_bytes": ":plot_metric_over_bytes", "score_over_rounds": ":plot_metric_over_rounds",
@@ -456,15 +472,25 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "staleness_over_rounds": ":plot_staleness", "target_bars": ":plot_time_to_target",
         "utilisation_of_uplinks": ":plot_uplink_utilization",
     },
+    "results.forward_fill": {"*": "results.reading.forward_fill"},
+    "results.headline": {"*": "results.reporting.headline"},
+    "results.idle_rounds": {"*": "results.reading.idle_rounds"},
+    "results.job_reader": {"*": "results.reading.job_reader"},
+    "results.labels": {"*": "results.plots.labels"},
+    "results.link_table": {"*": "results.reading.link_table"},
+    "results.local_evaluation": {"*": "results.analysis.local_evaluation"},
+    "results.log_file": {"*": "results.reading.log_file"},
+    "results.markup": {"*": "results.reporting.markup"},
     "results.metrics": {
+        "*": "results.analysis.metrics results.analysis.target_times results.analysis.link_statistics",
         "ALIKE": ":UNIFORM", "DEFAULT_SHARE": ":DEFAULT_TARGET_FRACTION",
-        "INTERVAL_SEEDS": ":MIN_SEEDS_FOR_CI", "LEVEL": "results.statistics:CONFIDENCE_LEVEL",
-        "CONFIDENCE_LEVEL": "results.statistics",
-        "WITHIN": ":WITHIN_HOST_COUNTERS", "accounting": ":sum_link_counters",
-        "accounting_over_seeds": ":average_link_counters", "across_seeds": ":average_over_seeds",
-        "asynchronous_arms": ":find_asynchronous_arms", "by_round": ":aggregate_by_round",
-        "by_time": ":aggregate_by_time", "common_rows": ":select_aligned_rows",
-        "curve_rows": ":select_curve_rows", "final_rows": ":select_final_rows", "grid_of": ":build_time_grid",
+        "INTERVAL_SEEDS": ":MIN_SEEDS_FOR_CI", "LEVEL": "results.analysis.statistics:CONFIDENCE_LEVEL",
+        "CONFIDENCE_LEVEL": "results.analysis.statistics", "WITHIN": ":WITHIN_HOST_COUNTERS",
+        "accounting": ":sum_link_counters", "accounting_over_seeds": ":average_link_counters",
+        "across_seeds": ":average_over_seeds", "asynchronous_arms": ":find_asynchronous_arms",
+        "by_round": ":aggregate_by_round", "by_time": ":aggregate_by_time",
+        "common_rows": ":select_aligned_rows", "curve_rows": ":select_curve_rows",
+        "final_rows": ":select_final_rows", "grid_of": ":build_time_grid",
         "last_counters": ":select_last_counters", "last_of_round": ":select_last_per_round",
         "leakage_of_seeds": ":average_leakage", "multiples": ":compute_time_ratios",
         "on_grid": ":aggregate_on_grid", "over_nodes": ":aggregate_nodes", "points": ":aggregate_evaluations",
@@ -476,49 +502,67 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "uplinks_by_class": ":classify_uplinks", "utilisation": ":summarize_utilization",
         "with_averages": ":join_averaged_model",
     },
-    "results.periods": {"changes_in": ":describe_changes", "in_words": ":describe_period"},
-    "results.privacy": {
-        "draw": ":plot_privacy", "epsilon": "results.privacy_accountant",
-        "guarantees": "results.privacy_accountant:describe_guarantees", "table": ":build_privacy_table",
+    "results.paper_table": {"*": "results.reporting.paper_table"},
+    "results.periods": {
+        "*": "results.analysis.periods", "changes_in": ":describe_changes", "in_words": ":describe_period",
     },
+    "results.privacy": {
+        "*": "results.plots.privacy results.reporting.tables", "draw": ":plot_privacy",
+        "epsilon": "results.analysis.privacy_accountant",
+        "guarantees": "results.analysis.privacy_accountant:describe_guarantees",
+        "table": ":build_privacy_table",
+    },
+    "results.privacy_accountant": {"*": "results.analysis.privacy_accountant"},
     "results.quantities": {
-        "SHARE": ":PERCENT", "difference": ":build_difference_quantity", "interval": ":confidence_interval",
-        "quantities": ":build_quantities", "scaled": ":format_scaled", "span": ":format_range",
-        "target_shown": ":format_metric_value",
+        "*": "results.analysis.quantities", "SHARE": ":PERCENT", "difference": ":build_difference_quantity",
+        "interval": ":confidence_interval", "quantities": ":build_quantities", "scaled": ":format_scaled",
+        "span": ":format_range", "target_shown": ":format_metric_value",
     },
     "results.read": {
-        "COUNTERS": "results.run_data", "DROPS": "results.run_data", "Event": "results.log_file",
-        "FATES": "results.run_data:OUTCOMES", "JOB": "results.run_data", "LINK_COUNTERS": "results.run_data",
-        "Log": "results.log_file", "MAX_DETAILED_NODES": "results.run_data", "Metric": "results.run_data",
-        "NODE": "results.run_data", "NOT_CHECKED": "results.run_data", "NOT_TRUSTWORTHY": "results.run_data",
-        "OUTCOMES": "results.run_data", "Points": "results.forward_fill", "Problem": "results.run_data",
-        "RECORDED_PREFIX": "results.run_data", "align_evaluations": "results.evaluations",
-        "at_common_instants": "results.evaluations:align_evaluations", "classes_of": ":read_class_counts",
-        "count_of": "results.job_reader:describe_node_count", "describe_node_count": "results.job_reader",
-        "forward_fill": "results.forward_fill", "forward_fill_in_parts": "results.forward_fill",
-        "held": "results.forward_fill:forward_fill", "read_log": "results.log_file",
+        "*": "results.reading.read", "COUNTERS": "results.reading.run_data",
+        "DROPS": "results.reading.run_data", "Event": "results.reading.log_file",
+        "FATES": "results.reading.run_data:OUTCOMES", "JOB": "results.reading.run_data",
+        "LINK_COUNTERS": "results.reading.run_data", "Log": "results.reading.log_file",
+        "MAX_DETAILED_NODES": "results.reading.run_data", "Metric": "results.reading.run_data",
+        "NODE": "results.reading.run_data", "NOT_CHECKED": "results.reading.run_data",
+        "NOT_TRUSTWORTHY": "results.reading.run_data", "OUTCOMES": "results.reading.run_data",
+        "Points": "results.reading.forward_fill", "Problem": "results.reading.run_data",
+        "RECORDED_PREFIX": "results.reading.run_data", "align_evaluations": "results.reading.evaluations",
+        "at_common_instants": "results.reading.evaluations:align_evaluations",
+        "classes_of": ":read_class_counts", "count_of": "results.reading.job_reader:describe_node_count",
+        "describe_node_count": "results.reading.job_reader", "forward_fill": "results.reading.forward_fill",
+        "forward_fill_in_parts": "results.reading.forward_fill",
+        "held": "results.reading.forward_fill:forward_fill", "read_log": "results.reading.log_file",
         "with_undefined": ":mark_undefined",
     },
+    "results.recorded": {"*": "results.analysis.recorded"},
     "results.report": {
-        "banner": ":build_banner", "comparison_table": ":build_comparison_table", "facts": ":list_facts",
-        "lost": ":describe_lost_nodes", "paired_table": ":build_paired_table",
-        "progress": ":describe_progress", "render": ":render_report",
+        "*": "results.reporting.report", "banner": ":build_banner",
+        "comparison_table": ":build_comparison_table", "facts": ":list_facts", "lost": ":describe_lost_nodes",
+        "paired_table": ":build_paired_table", "progress": ":describe_progress", "render": ":render_report",
     },
+    "results.run_data": {"*": "results.reading.run_data"},
+    "results.scenarios": {"*": "results.reading.scenarios"},
+    "results.server_model": {"*": "results.reading.server_model"},
+    "results.servers": {"*": "results.analysis.servers"},
+    "results.statistics": {"*": "results.analysis.statistics"},
     "results.style": {
-        "GREY": ":GRAY", "arm_legend": ":add_arm_legend", "arm_rows": ":label_arm_rows",
-        "arm_styles": ":assign_styles", "by_arm": ":iterate_arms", "complete": ":select_complete_rows",
-        "encode": ":encode_figure", "limits": ":compute_limits", "line_legend": ":add_line_legend",
-        "log_y": ":try_log_y", "patch_legend": ":add_patch_legend", "printable": "results.labels:make_label",
-        "round_axis": ":label_round_axis", "scattered": ":compute_jitter", "score_label": ":metric_label",
-        "score_range": ":metric_range", "shade_absences": ":shade_offline_periods",
-        "shared_periods": ":find_shared_periods", "shown_scale": ":metric_scale",
-        "split_of": ":evaluation_split", "styles_of": ":assign_run_styles",
+        "*": "results.plots.style", "GREY": ":GRAY", "arm_legend": ":add_arm_legend",
+        "arm_rows": ":label_arm_rows", "arm_styles": ":assign_styles", "by_arm": ":iterate_arms",
+        "complete": ":select_complete_rows", "encode": ":encode_figure", "limits": ":compute_limits",
+        "line_legend": ":add_line_legend", "log_y": ":try_log_y", "patch_legend": ":add_patch_legend",
+        "printable": "results.plots.labels:make_label", "round_axis": ":label_round_axis",
+        "scattered": ":compute_jitter", "score_label": ":metric_label", "score_range": ":metric_range",
+        "shade_absences": ":shade_offline_periods", "shared_periods": ":find_shared_periods",
+        "shown_scale": ":metric_scale", "split_of": ":evaluation_split", "styles_of": ":assign_run_styles",
     },
     "results.sweep_figure": {
-        "draw": ":plot_sweep_metric", "draw_agreement": ":plot_sweep_node_differences",
-        "draw_times": ":plot_sweep_time_to_target", "draw_tops": ":plot_sweep_best_evaluation",
+        "*": "results.plots.sweep_figure", "draw": ":plot_sweep_metric",
+        "draw_agreement": ":plot_sweep_node_differences", "draw_times": ":plot_sweep_time_to_target",
+        "draw_tops": ":plot_sweep_best_evaluation",
     },
     "results.sweeps": {
+        "*": "results.analysis.sweeps results.reading.run_data results.reporting.sweep_tables",
         "Choice": ":Selection", "MOST_ARMS": ":MAX_PLOTTED_ARMS", "TUNING": ":TUNING_FOLDER",
         "best": ":find_best_trials", "by_condition": ":group_by_scenario",
         "choose": ":select_hyperparameters", "edges": ":describe_boundary_optima",
@@ -528,6 +572,7 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "times_as_long": ":format_slowdown", "told": ":format_assignments", "trials": ":list_trials",
     },
     "results.tables": {
+        "*": "results.reporting.tables results.analysis.quantities results.analysis.setting_words results.reporting.setup_tables",
         "FEWEST_POINTS": ":MIN_CURVE_POINTS", "accounting_table": ":build_outcome_table",
         "basis_of": ":describe_basis", "by_column": ":table_from_columns",
         "cells_of": ":format_result_column", "clock_of": ":clock_name",
@@ -544,10 +589,16 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "traffic_table": ":build_traffic_table", "utilisation_table": ":build_utilization_table",
         "words": ":table_from_rows",
     },
+    "results.target_levels": {"*": "results.analysis.target_levels"},
+    "results.time_use": {"*": "results.plots.time_use"},
     "results.timeline": {
-        "*": "results.timeline_figure", "lanes": ":assign_lanes", "merged": ":merge_spans",
+        "*": "results.plots.timeline_figure", "lanes": ":assign_lanes", "merged": ":merge_spans",
         "shown_nodes": ":select_nodes", "timeline": ":plot_timeline",
     },
+    "results.timeline_figure": {"*": "results.plots.timeline_figure"},
+    "results.view": {"*": "results.analysis.view"},
+    "results.winner_map": {"*": "results.plots.winner_map"},
+    "results.winners": {"*": "results.analysis.winners"},
     "seeding": {"stream": ":generator_from_key"},
     "simulation": {"*": "network"},
     "simulation.checkpoint": {
@@ -780,7 +831,7 @@ class _MovedModuleLoader(SourceFileLoader):
     """Creates an empty module that forwards every name to its new location."""
 
     def exec_module(self, module: ModuleType) -> None:
-        new = ALIASES[module.__name__.partition(".")[2]][_REST]
+        new = ALIASES[module.__name__.partition(".")[2]][_REST].split()[0]
         warnings.warn(f"{module.__name__} has moved to decentral.{new}", DeprecationWarning, stacklevel=2)
         vars(module)["__getattr__"] = lambda name: resolve(module, name)
 
@@ -789,20 +840,27 @@ def resolve(module: ModuleType, name: str) -> Any:
     """Return the object that ``module`` used to define as ``name``."""
     old = module.__name__.partition(".")[2]
     aliases = ALIASES[old]
-    home = aliases.get(_REST, old)
+    homes = aliases.get(_REST, old).split(" ")
     if name in aliases:
         new_module, _, new_name = aliases[name].partition(":")
-        new_module, new_name = f"decentral.{new_module or home}".rstrip("."), new_name or name
-        message = f"{module.__name__}.{name} has moved to {new_module}.{new_name}"
+        new_name = new_name or name
+        home = _find_home([new_module] if new_module else homes, new_name)
+        message = f"{module.__name__}.{name} has moved to {home.__name__}.{new_name}"
         warnings.warn(message, DeprecationWarning, stacklevel=3)
-        return getattr(import_module(new_module), new_name)
-    if home != old and name == "__all__":  # for `from old import *`
-        names = {*vars(import_module(f"decentral.{home}")), *aliases} - {_REST}
-        return sorted(each for each in names if not each.startswith("_"))
+        return getattr(home, new_name)
+    if _REST in aliases and name == "__all__":  # for `from old import *`
+        names = {*aliases, *(each for part in homes for each in vars(import_module(f"decentral.{part}")))}
+        return sorted(each for each in names - {_REST} if not each.startswith("_"))
     # The submodules of a moved package have their own entries.
-    if home != old and not name.startswith("__") and f"{old}.{name}" not in ALIASES:
-        return getattr(import_module(f"decentral.{home}"), name)
+    if _REST in aliases and not name.startswith("__") and f"{old}.{name}" not in ALIASES:
+        return getattr(_find_home(homes, name), name)
     raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+
+
+def _find_home(homes: Sequence[str], name: str) -> ModuleType:
+    """Return the first of the modules ``homes`` that has ``name``, or else the first of all."""
+    modules = [import_module(f"decentral.{home}".rstrip(".")) for home in homes]
+    return next((module for module in modules if name in vars(module)), modules[0])
 
 
 def install() -> None:

@@ -103,7 +103,7 @@ def read(run: str | Path | Sequence[str | Path], *, out: str | Path = RUNS) -> F
         ConfigError: a run does not exist, or the runs cannot be compared.
     """
     from decentral.launch.run_folder.folder import resolve_run_folder
-    from decentral.results.combine import combine_runs
+    from decentral.results.reading.combine import combine_runs
 
     runs = [run] if isinstance(run, str | PathLike) else run
     folders = [resolve_run_folder(Path(each), Path(out)) for each in runs]

@@ -29,7 +29,7 @@ from decentral.launch.user_code.opened_files import watch_opened_files
 from decentral.launch.user_code.unpacked_code import find_bypassed_copies, use_unpacked
 from decentral.launch.user_code.user_modules import locate_module
 from decentral.notes import Note
-from decentral.results.code_versions import describe_code_edits
+from decentral.results.reading.code_versions import describe_code_edits
 
 
 def repeat_run(run: Path, options: RunOptions, display: Progress) -> Path:

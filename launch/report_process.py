@@ -22,7 +22,7 @@ from decentral.launch.progress.hints import AfterFirstRound
 from decentral.system import CAN_FORK, OUTSIDE_TERMINAL
 
 if TYPE_CHECKING:
-    from decentral.results.headline import TerminalSummary
+    from decentral.results.reporting.headline import TerminalSummary
 
 
 @contextmanager
@@ -35,7 +35,7 @@ def reporter(folder: Path, display: Progress | None = None) -> Iterator[Callable
     The yielded function returns the summary of the results to print in the terminal, so the caller need not
     read the logs again. It raises ``PreflightError`` if a file cannot be written.
     """
-    command = [sys.executable, "-P", "-m", "decentral.results.report", str(folder)]
+    command = [sys.executable, "-P", "-m", "decentral.results.reporting.report", str(folder)]
     with ExitStack() as stack:
         start_process = cache(lambda: stack.enter_context(_start_report_process(command)))
         if display is not None:

@@ -17,8 +17,8 @@ from scipy.sparse.linalg import LinearOperator, eigsh
 
 from decentral import IntArray
 from decentral.mixing import Fragmenter
-from decentral.results.statistics import t_interval
-from decentral.results.style import add_arm_legend, assign_styles, fit_y, new_figure, try_log_y
+from decentral.results.analysis.statistics import t_interval
+from decentral.results.plots.style import add_arm_legend, assign_styles, fit_y, new_figure, try_log_y
 from decentral.seeding import Seeds
 from decentral.tasks.synthetic import Quadratic
 from decentral.topologies.epidemic import Epidemic

@@ -31,10 +31,10 @@ from decentral.launch.process.exit_diagnosis import describe_exit
 from decentral.launch.progress.display import Progress, View
 from decentral.launch.user_code.imports import add_folders, extend_path, has_module
 from decentral.launch.user_code.user_modules import locate_module
-from decentral.results.compare import COSTS, STATISTICS, summarize_jobs
-from decentral.results.metrics import aggregate_evaluations
-from decentral.results.read import read_run
-from decentral.results.tables import flatten_settings, format_setting
+from decentral.results.analysis.compare import COSTS, STATISTICS, summarize_jobs
+from decentral.results.analysis.metrics import aggregate_evaluations
+from decentral.results.analysis.setting_words import flatten_settings, format_setting
+from decentral.results.reading.read import read_run
 from decentral.system import OUTSIDE_TERMINAL, escape_file_name, prepare_output, wait_for_pipe
 
 Scores: TypeAlias = Mapping[str, float]

@@ -1,8 +1,7 @@
 """Analyze finished, running and failed runs from their files alone, without importing torch or zmq.
 
-``read`` loads a run folder into the classes of ``run_data``. ``metrics`` computes its statistics
-(algorithms.md 1.6), ``compare`` compares its arms, and ``figures`` plots them. ``report`` writes the report
-into the run folder, and ``export`` writes the files that DecentralizePy's plot scripts read.
+The data flows through four packages: ``reading``, ``analysis``, ``plots`` and ``reporting``. Each imports
+only the packages before it. ``notebook`` offers the same results to Python programs.
 """
 
 import logging

@@ -14,19 +14,24 @@ from matplotlib.axes import Axes
 
 from decentral.errors import ConfigError, format_problem, suggest_choice
 from decentral.files.names import list_files
-from decentral.results import metrics
-from decentral.results.compare import CURVE_STATISTICS, TARGET_ESTIMATES, TARGETS, compare_arms, swept_values
-from decentral.results.curves import select_curves
-from decentral.results.fairness import list_warnings
-from decentral.results.labels import choose_fonts
-from decentral.results.local_evaluation import describe_local_evaluation
-from decentral.results.own_evaluation import describe_own_evaluation
-from decentral.results.paper_table import TableFormat, format_paper_table
-from decentral.results.read import read_run
-from decentral.results.recorded import list_field_columns
-from decentral.results.run_data import DAMAGED, Run
-from decentral.results.servers import describe_server_model
-from decentral.results.style import (
+from decentral.results.analysis import metrics
+from decentral.results.analysis.compare import (
+    CURVE_STATISTICS,
+    TARGET_ESTIMATES,
+    TARGETS,
+    compare_arms,
+    swept_values,
+)
+from decentral.results.analysis.fairness import list_warnings
+from decentral.results.analysis.local_evaluation import describe_local_evaluation
+from decentral.results.analysis.own_evaluation import describe_own_evaluation
+from decentral.results.analysis.quantities import time_label
+from decentral.results.analysis.recorded import list_field_columns
+from decentral.results.analysis.servers import describe_server_model
+from decentral.results.analysis.view import View
+from decentral.results.plots.curves import select_curves
+from decentral.results.plots.labels import choose_fonts
+from decentral.results.plots.style import (
     PaperFigure,
     avoid_used_color,
     draw_curve,
@@ -35,8 +40,10 @@ from decentral.results.style import (
     shade_offline_periods,
     widen_flat_y,
 )
-from decentral.results.tables import build_terminal_table, list_result_columns, time_label
-from decentral.results.view import View
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import DAMAGED, Run
+from decentral.results.reporting.paper_table import TableFormat, format_paper_table
+from decentral.results.reporting.tables import build_terminal_table, list_result_columns
 from decentral.training.interfaces import FinalModel
 
 Over: TypeAlias = Literal["time", "rounds", "bytes"]
@@ -166,7 +173,7 @@ class Results:
 
     def report(self) -> Path:
         """Write the report, and return its path."""
-        from decentral.results.report import save_report
+        from decentral.results.reporting.report import save_report
 
         return save_report(self.logs) / "report.html"
 

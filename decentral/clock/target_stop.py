@@ -35,7 +35,7 @@ from decentral.target import meets_target
 class TargetWatch(Stateful):
     """Finds the first evaluation time at which the mean metric of the nodes meets the target.
 
-    The result is the time that ``decentral.results.metrics.time_to_target`` later computes from the logs.
+    The result is the time that ``results/analysis/target_times.py`` later computes from the logs.
     Each node contributes its latest evaluation. There is no mean while any node's metric is not finite.
 
     Args:

@@ -9,7 +9,7 @@ from typing import Any
 import pandas as pd
 from matplotlib.figure import Figure
 
-from decentral.results.style import GRAY, add_arm_legend, assign_styles, encode_figure, new_figure
+from decentral.results.plots.style import GRAY, add_arm_legend, assign_styles, encode_figure, new_figure
 
 OVER_ROUNDS = ("mosaic-fig8-non-iid", "mosaic-degree-2")
 """The experiments whose curves are drawn over rounds instead of over time."""

@@ -7,7 +7,7 @@ from pathlib import Path
 import pandas as pd
 from matplotlib.figure import Figure
 
-from decentral.results.style import encode_figure, new_figure
+from decentral.results.plots.style import encode_figure, new_figure
 
 NETWORKS = ("stragglers", "wide area", "home links")
 BARS = {

@@ -15,14 +15,14 @@ from typing import Any
 
 import pandas as pd
 
-from decentral.results.metrics import (
+from decentral.results.analysis.metrics import (
     aggregate_evaluations,
     aggregate_nodes,
     join_averaged_model,
     select_final_rows,
 )
-from decentral.results.read import read_run
-from decentral.results.run_data import Job, Run
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Job, Run
 
 JOB = ["arm", "seed"]
 COLUMNS = ["time_s", "round", "final", "samples", "node_avg", "node_std", "worst", "best", "avg_model"]

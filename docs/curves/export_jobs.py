@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pandas as pd
 
-from decentral.results.compare import summarize_jobs
-from decentral.results.metrics import traffic_to_target
-from decentral.results.read import read_run
+from decentral.results.analysis.compare import summarize_jobs
+from decentral.results.analysis.target_times import traffic_to_target
+from decentral.results.reading.read import read_run
 
 RESULTS = ["seed", "node_avg", "below_target_s", "time_to_target", "below_bytes", "bytes"]
 

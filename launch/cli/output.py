@@ -18,7 +18,7 @@ from decentral.errors import ConfigError, DecentralError, Interrupted, Preflight
 from decentral.shell import format_command
 
 if TYPE_CHECKING:
-    from decentral.results.headline import TerminalSummary
+    from decentral.results.reporting.headline import TerminalSummary
 
 
 def echo(message: object, *, err: bool = False) -> None:
@@ -138,10 +138,10 @@ def print_table(header: Sequence[str], rows: Sequence[Sequence[str]], *, may_tra
 def show_comparison(folder: Path) -> None:
     """Read the run in ``folder`` and print the table that compares its arms."""
     from decentral.files.atomic_write import write_atomically
-    from decentral.results.compare import build_summary
-    from decentral.results.csv_text import format_csv
-    from decentral.results.headline import summarize_for_terminal
-    from decentral.results.read import read_run
+    from decentral.results.analysis.compare import build_summary
+    from decentral.results.reading.read import read_run
+    from decentral.results.reporting.csv_text import format_csv
+    from decentral.results.reporting.headline import summarize_for_terminal
 
     run = read_run(folder)
     if run.complete:  # ``decentral runs`` takes the result from this file.

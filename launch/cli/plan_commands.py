@@ -73,7 +73,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     )
     from decentral.launch.plan.privacy_checks import describe_privacy
     from decentral.launch.plan.spread_choice import LocalMeasurements, choose_spread
-    from decentral.results.scenarios import describe_unequal_grids
+    from decentral.results.reading.scenarios import describe_unequal_grids
 
     executor = choose_executor(params["executor"], hosts)
     check_with_data(study, executor)

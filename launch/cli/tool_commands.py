@@ -105,12 +105,12 @@ def report(
 ) -> None:
     """Write the report of one or several runs, or print its main table for a paper."""
     from decentral.launch.run_folder.folder import resolve_run_folder
-    from decentral.results.combine import combine_runs
-    from decentral.results.headline import summarize_for_terminal
-    from decentral.results.paper_table import format_paper_table
-    from decentral.results.read import read_run
-    from decentral.results.report import save_report
-    from decentral.results.view import View, parse_assignments
+    from decentral.results.analysis.view import View, parse_assignments
+    from decentral.results.reading.combine import combine_runs
+    from decentral.results.reading.read import read_run
+    from decentral.results.reporting.headline import summarize_for_terminal
+    from decentral.results.reporting.paper_table import format_paper_table
+    from decentral.results.reporting.report import save_report
 
     if columns is not None and table is None:
         raise ConfigError("--columns selects the columns of a table; add --table latex or --table markdown")
@@ -125,7 +125,7 @@ def report(
     if table and figures:
         echo(f"figures: {report_folder / 'figures'}", err=True)
     if decentralizepy is not None:
-        from decentral.results.export import export_decentralizepy
+        from decentral.results.reporting.export import export_decentralizepy
 
         for note in export_decentralizepy(run.folder, decentralizepy):
             echo(f"export: {note}", err=True)
@@ -148,7 +148,7 @@ def theory(
     """
     from decentral.files.atomic_write import check_replaceable, write_atomically
     from decentral.launch.theory import evaluate_theorems, format_theorem_rows, plot_theorem
-    from decentral.results.style import encode_figure
+    from decentral.results.plots.style import encode_figure
 
     for theorem in evaluate_theorems():
         echo(theorem.title)

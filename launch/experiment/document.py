@@ -689,7 +689,9 @@ def _read_own_sweep(label: str, table: Table, problems: Sequence[str]) -> Table:
     """
     if "sweep" not in table:
         return {}
-    from decentral.results.scenarios import is_scenario  # Remote hosts import this module, but lack results/.
+    from decentral.results.reading.scenarios import (
+        is_scenario,  # Remote hosts import this module, but lack results/.
+    )
 
     header, errors = validate_table(Header, {"name": "arm", "sweep": _flatten_sweep(table)["sweep"]})
     sweep = {} if header is None else header.sweep

@@ -35,7 +35,7 @@ from decentral.launch.experiment.schema import (
     split_sweep_keys,
     to_hashable,
 )
-from decentral.results.scenarios import is_scenario
+from decentral.results.reading.scenarios import is_scenario
 
 _MAX_LIST_IN_NAME = 30
 """The most characters that a list with a value per node may take in the name of an arm."""

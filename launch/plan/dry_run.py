@@ -119,7 +119,9 @@ class Prediction:
 
         If the upload bandwidths do not fall into two groups, the only key is ``all``.
         """
-        from decentral.results.metrics import find_bandwidth_threshold  # imported late, as it loads pandas
+        from decentral.results.analysis.link_statistics import (
+            find_bandwidth_threshold,  # imported late, as it loads pandas
+        )
 
         rates_bps = self.rates_bps
         threshold = find_bandwidth_threshold(np.unique(rates_bps[np.isfinite(rates_bps)]))

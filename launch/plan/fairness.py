@@ -8,7 +8,7 @@ from decentral import NS_PER_S
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.compose import SharedCache, count_local_steps, count_samples
-from decentral.results.arm_conditions import Conditions, find_differences
+from decentral.results.reading.arm_conditions import Conditions, find_differences
 
 
 def describe_unequal_jobs(jobs: Sequence[JobSpec], experiment: Experiment | None = None) -> list[str]:

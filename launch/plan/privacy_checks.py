@@ -14,7 +14,7 @@ from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
 from decentral.node.node import MAX_STEPS_PER_BLOCK, split_steps
-from decentral.results.privacy_accountant import describe_guarantee
+from decentral.results.analysis.privacy_accountant import describe_guarantee
 from decentral.training.interfaces import PartlyExchanged, Task
 
 EXAMPLE_UPDATES = 100

@@ -35,7 +35,7 @@ from decentral.system import enable_redrawing
 from decentral.training.interfaces import Scores
 
 if TYPE_CHECKING:  # pandas takes a while to import
-    from decentral.results.headline import TerminalSummary
+    from decentral.results.reporting.headline import TerminalSummary
 
 LOST = "lost"
 """The state of a host that the launcher has given up on."""

@@ -14,11 +14,11 @@ import numpy as np
 import pandas as pd
 
 import decentral
-from decentral.results.compare import summarize_jobs
-from decentral.results.headline import build_headline
-from decentral.results.metrics import TARGET_BOUNDS
-from decentral.results.statistics import costs_less, find_winner, is_lower
-from decentral.results.winners import collect_costs
+from decentral.results.analysis.compare import summarize_jobs
+from decentral.results.analysis.statistics import costs_less, find_winner, is_lower
+from decentral.results.analysis.target_times import TARGET_BOUNDS
+from decentral.results.analysis.winners import collect_costs
+from decentral.results.reporting.headline import build_headline
 from tests.support.calibration import DESIGNS, measure_rates
 
 # The arms differ only in how the active half of the nodes is drawn.

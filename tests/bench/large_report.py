@@ -23,7 +23,7 @@ import numpy as np
 
 from decentral.network.links import MAX_RECORDED_TRANSFERS, MAX_TRACED_NODES
 from decentral.network.network_log import MAX_NODES_WITH_ZEROS
-from decentral.results.run_data import LINK_COUNTERS
+from decentral.results.reading.run_data import LINK_COUNTERS
 from tests.support.synthetic_run import LogEvent
 
 SMALL = 40

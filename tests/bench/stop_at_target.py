@@ -16,7 +16,7 @@ from pathlib import Path
 import pandas as pd
 
 import decentral as dc
-from decentral.results.compare import summarize_jobs
+from decentral.results.analysis.compare import summarize_jobs
 
 SWEEP = """
 name = "sweep"

@@ -28,9 +28,9 @@ from decentral.launch.worker.workload import load_workload
 from decentral.mixing import adopt
 from decentral.node import Node
 from decentral.nodes.fedavg import FedAvg
-from decentral.results.compare import summarize_jobs
-from decentral.results.read import read_run
-from decentral.results.report import list_facts, render_report
+from decentral.results.analysis.compare import summarize_jobs
+from decentral.results.reading.read import read_run
+from decentral.results.reporting.report import list_facts, render_report
 from tests.support.asynchronous_arms import initial_models, star
 from tests.support.fleets import make_loopback_hosts
 from tests.support.harness import (

@@ -19,9 +19,9 @@ from decentral.launch.worker import inline_job
 from decentral.launch.worker.workload import load_workload
 from decentral.messages import Message
 from decentral.node.communicator import Incoming
-from decentral.results.metrics import aggregate_by_round
-from decentral.results.read import read_run
-from decentral.results.report import describe_lost_nodes
+from decentral.results.analysis.metrics import aggregate_by_round
+from decentral.results.reading.read import read_run
+from decentral.results.reporting.report import describe_lost_nodes
 from tests.support.builtin_algorithms import ALGORITHMS
 from tests.support.harness import run_for_outcome
 from tests.support.node_losses import ROUNDS, assert_survivors_finished, make_fault_tolerant_arm

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from decentral.results.compare import compare_arms
+from decentral.results.analysis.compare import compare_arms
 from tests.differential.case import NODES, SEED
 from tests.differential.plain_loop import train_plainly
 from tests.differential.runs import run_experiment

@@ -15,9 +15,9 @@ import pytest
 
 import decentral
 from decentral.errors import ConfigError
-from decentral.results.compare import summarize_jobs
-from decentral.results.headline import summarize_for_terminal
-from decentral.results.metrics import traffic_to_target
+from decentral.results.analysis.compare import summarize_jobs
+from decentral.results.analysis.target_times import traffic_to_target
+from decentral.results.reporting.headline import summarize_for_terminal
 from tests.differential import plain_methods as plain
 from tests.differential import plain_servers as reference
 from tests.differential.test_examples import TASK, TOLERANCE, run_arms

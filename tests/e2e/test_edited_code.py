@@ -35,8 +35,8 @@ from decentral.launch.user_code.imports import use_folders
 from decentral.launch.user_code.needed_code import Inventory
 from decentral.launch.user_code.pinned_sources import pin_sources
 from decentral.launch.user_code.user_modules import find_user_modules
-from decentral.results.fairness import list_warnings
-from decentral.results.tables import list_provenance
+from decentral.results.analysis.fairness import list_warnings
+from decentral.results.reporting.setup_tables import list_provenance
 from tests.integration.test_custom_algorithm import HOSTS
 from tests.support.folder_hosts import Lab
 from tests.support.harness import SilentDisplay

@@ -172,7 +172,9 @@ def test_killed_launcher_leaves_no_processes_and_its_run_resumes(tmp_path: Path)
         checkpoint_glob = "asynchronous/seed-*/checkpoints/*/checkpoint.json"
         wait_for("no checkpoint", lambda: list(run.run_folder.glob(checkpoint_glob)), START_TIMEOUT_S)
         processes = psutil.Process(run.process.pid).children(recursive=True)
-        (reporter,) = [process for process in processes if "decentral.results.report" in process.cmdline()]
+        (reporter,) = [
+            process for process in processes if "decentral.results.reporting.report" in process.cmdline()
+        ]
         reporter.suspend()  # unresponsive, as if it were still importing
         run.process.kill()
         run.process.wait()

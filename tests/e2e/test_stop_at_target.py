@@ -18,14 +18,16 @@ from decentral.launch.progress.display import Progress
 from decentral.launch.reuse import assign_identities
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.run_folder.manifest import Job
-from decentral.results import figures, sweeps
-from decentral.results.compare import STOPPED, build_summary, compare_pairs
-from decentral.results.headline import summarize_for_terminal
-from decentral.results.metrics import time_to_target, traffic_to_target
-from decentral.results.paper_table import format_paper_table
-from decentral.results.read import read_run
-from decentral.results.report import render_report
-from decentral.results.run_data import Run
+from decentral.results.analysis import sweeps
+from decentral.results.analysis.compare import STOPPED, build_summary, compare_pairs
+from decentral.results.analysis.target_times import time_to_target, traffic_to_target
+from decentral.results.plots import figures
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
+from decentral.results.reporting import sweep_tables
+from decentral.results.reporting.headline import summarize_for_terminal
+from decentral.results.reporting.paper_table import format_paper_table
+from decentral.results.reporting.report import render_report
 
 TARGET = 2.5
 EXPERIMENT = f"""
@@ -183,7 +185,7 @@ def test_sweep_selects_by_time_and_says_which_jobs_were_stopped(runs: tuple[Run,
     assert float(rows[0][3].split()[0]) == pytest.approx(mean_s, abs=0.05)
     assert note in render_report(run, [])
     assert "stopped at the target have no final results" in format_paper_table(run, "markdown")
-    section = sweeps.build_sweep_section(run)
+    section = sweep_tables.build_sweep_section(run)
     assert section is not None
     assert "time in seconds" in section.text
 

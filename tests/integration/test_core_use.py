@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from decentral.results.tables import _describe_core_use
+from decentral.results.reporting.setup_tables import _describe_core_use
 
 TASK = """
 import os, time

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from decentral.results.read import read_run
-from decentral.results.tables import list_emulation_facts
+from decentral.results.reading.read import read_run
+from decentral.results.reporting.setup_tables import list_emulation_facts
 from tests.lab.experiments import digits_experiment, endless_experiment, short_experiment
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab

@@ -12,8 +12,8 @@ from itertools import product
 
 import numpy as np
 
-from decentral.results import statistics
-from decentral.results.target_levels import find_later_leader
+from decentral.results.analysis import statistics
+from decentral.results.analysis.target_levels import find_later_leader
 
 SPREAD = 0.15
 """The standard deviation of the logarithm of each factor."""

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from decentral.results.evaluations import mark_undefined
-from decentral.results.run_data import Run
+from decentral.results.reading.evaluations import mark_undefined
+from decentral.results.reading.run_data import Run
 from tests.support.synthetic_run import SyntheticRun, edit, write_lines
 
 STEP_S, INSTANTS = 1.25, 5

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from decentral.results.run_data import FIELDS, LINK_COUNTERS, Job, Metric, Network, Run
+from decentral.results.reading.run_data import FIELDS, LINK_COUNTERS, Job, Metric, Network, Run
 
 INF = math.inf
 NAN = math.nan

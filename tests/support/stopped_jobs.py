@@ -14,9 +14,9 @@ import pytest
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.plan.compose import compose_job
-from decentral.results.metrics import traffic_to_target
-from decentral.results.read import read_run
-from decentral.results.run_data import Run
+from decentral.results.analysis.target_times import traffic_to_target
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
 from tests.support import harness, resumed_runs
 from tests.support.harness import events
 

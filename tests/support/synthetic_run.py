@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.results.run_data import OUTCOMES
+from decentral.results.reading.run_data import OUTCOMES
 
 MESSAGES_PER_ROUND = 6
 """Messages that a node enqueues per round."""

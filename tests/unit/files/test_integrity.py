@@ -26,10 +26,10 @@ from decentral.launch.run_folder.folder import JobFolder, RunFolder
 from decentral.launch.run_folder.manifest import clear_launcher
 from decentral.launch.run_options import RunOptions
 from decentral.launch.session import run_experiment
-from decentral.results.compare import build_summary
-from decentral.results.headline import summarize_for_terminal
-from decentral.results.read import read_run
-from decentral.results.report import build_banner, describe_damaged_tuning
+from decentral.results.analysis.compare import build_summary
+from decentral.results.reading.read import read_run
+from decentral.results.reporting.headline import summarize_for_terminal
+from decentral.results.reporting.report import build_banner, describe_damaged_tuning
 from tests.support.harness import SilentDisplay
 
 EXPERIMENT = """

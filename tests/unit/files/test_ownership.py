@@ -17,8 +17,8 @@ from decentral.data import storage
 from decentral.errors import ConfigError, PreflightError
 from decentral.launch.cli import app
 from decentral.launch.run_folder.folder import PrivateFolder
-from decentral.results.export import export_decentralizepy
-from decentral.results.report import write_report
+from decentral.results.reporting.export import export_decentralizepy
+from decentral.results.reporting.report import write_report
 from tests.support.synthetic_run import SyntheticRun
 
 
@@ -106,7 +106,7 @@ def test_theory_replaces_only_its_own_figures(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr("decentral.launch.theory.format_theorem_rows", lambda theorem: [])
     drawings = iter([b"first", b"second", b"third"])
     monkeypatch.setattr("decentral.launch.theory.plot_theorem", lambda theorem: next(drawings))
-    monkeypatch.setattr("decentral.results.style.encode_figure", lambda figure, kind: figure)
+    monkeypatch.setattr("decentral.results.plots.style.encode_figure", lambda figure, kind: figure)
     command = ["theory", "--figures", str(tmp_path)]
     figure = tmp_path / "theory_a.svg"
     for expected in ("first", "second"):

@@ -14,9 +14,10 @@ from decentral.launch.experiment.schema import Experiment
 from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.plan import representative_jobs
 from decentral.launch.plan.study import build_study
-from decentral.results import sweeps
-from decentral.results.scenarios import describe_unequal_grids
-from decentral.results.sweep_figure import plot_sweep_metric
+from decentral.results.analysis import sweeps
+from decentral.results.plots.sweep_figure import plot_sweep_metric
+from decentral.results.reading.scenarios import describe_unequal_grids
+from decentral.results.reporting import sweep_tables
 
 EXPERIMENT = """
 name = "grids"
@@ -94,13 +95,13 @@ def test_tuning_chooses_from_each_grid_and_shows_every_arm(tmp_path: Path) -> No
     run = dc.run(tomllib.loads(EXPERIMENT), set=changes, out=tmp_path, executor="inline", report=False)
     # All steps are far too small, so the largest learning rate of each grid wins.
     assert run.summary["train.lr"].to_dict() == {"A": 0.02, "B": 0.002}
-    section = sweeps.build_sweep_section(run.logs)
+    section = sweep_tables.build_sweep_section(run.logs)
     assert section is not None
     assert "B is best with the largest train.lr that was tried, 0.002" in str(section.warnings)
     assert "(4 for A, 2 for B)" in str(section.warnings)
     tuning = dc.read(run.folder / "tuning").logs
     assert {arm for panel in sweeps.build_panels(tuning) for arm in panel.lines} == set(tuning.arms)
-    assert sweeps.build_slowdown_table(tuning) is None
+    assert sweep_tables.build_slowdown_table(tuning) is None
     figure = plot_sweep_metric(run.logs)
     assert figure is not None
     assert [axes.get_title() for axes in figure.axes[:2]] == ["A", "B"]

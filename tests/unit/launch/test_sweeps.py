@@ -22,20 +22,18 @@ from decentral.errors import ConfigError
 from decentral.launch.cli import app
 from decentral.launch.experiment.document import merge_tables, read_experiment
 from decentral.launch.experiment.sweep import expand_draft
-from decentral.results.compare import build_summary
-from decentral.results.headline import build_headline
+from decentral.results.analysis.compare import build_summary
+from decentral.results.analysis.quantities import DASH
+from decentral.results.analysis.sweeps import Trial, describe_boundary_optima, format_assignment
 from decentral.results.notebook import Results
-from decentral.results.quantities import DASH
-from decentral.results.read import read_run
-from decentral.results.report import render_report
-from decentral.results.scenarios import is_scenario
-from decentral.results.style import PALETTE, assign_run_styles
-from decentral.results.sweeps import (
-    Trial,
+from decentral.results.plots.style import PALETTE, assign_run_styles
+from decentral.results.reading.read import read_run
+from decentral.results.reading.scenarios import is_scenario
+from decentral.results.reporting.headline import build_headline
+from decentral.results.reporting.report import render_report
+from decentral.results.reporting.sweep_tables import (
     build_sweep_section,
     build_tuning_section,
-    describe_boundary_optima,
-    format_assignment,
     format_slowdown,
 )
 from tests.support.harness import write_and_load_experiment

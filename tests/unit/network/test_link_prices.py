@@ -27,8 +27,8 @@ from decentral.network.link_prices import LinkPrices
 from decentral.network.links import Links
 from decentral.network.model import NetworkModel
 from decentral.network.network_log import describe_network
-from decentral.results.read import read_run
-from decentral.results.tables import list_emulation_facts
+from decentral.results.reading.read import read_run
+from decentral.results.reporting.setup_tables import list_emulation_facts
 from tests.support.harness import make_algorithm_arm
 from tests.support.link_traffic import OPERATIONS, Put, messages_to, network_models, run_operations, run_puts
 from tests.support.scripted_nodes import make_message_info, network

@@ -16,7 +16,7 @@ import pytest
 from scipy.stats import sem, ttest_rel
 
 import decentral
-from decentral.results.read import read_run
+from decentral.results.reading.read import read_run
 from tests.support.harness import events
 from tests.support.paths import ROOT
 

@@ -17,10 +17,11 @@ from decentral.launch.experiment import registry
 from decentral.launch.experiment.document import Draft, built_in_experiments, read_experiment
 from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.compose import compose_job
-from decentral.results.figures import plots
-from decentral.results.read import read_run
-from decentral.results.run_data import Run
-from decentral.results.sweeps import build_panels, build_sweep_section, find_sweep_run, list_trials
+from decentral.results.analysis.sweeps import build_panels, find_sweep_run, list_trials
+from decentral.results.plots.figures import plots
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
+from decentral.results.reporting.sweep_tables import build_sweep_section
 from tests.support.tiers import mark_exhaustive
 
 FIGURES = {

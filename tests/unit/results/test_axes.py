@@ -10,14 +10,15 @@ import numpy as np
 import pytest
 from matplotlib.figure import Figure
 
-from decentral.results import figures
-from decentral.results.figures import plots
-from decentral.results.quantities import DASH
-from decentral.results.read import read_run
-from decentral.results.report import list_facts
-from decentral.results.run_data import Run
-from decentral.results.style import compute_limits
-from decentral.results.tables import clock_name, flatten_settings, list_provenance, time_label
+from decentral.results.analysis.quantities import DASH, clock_name, time_label
+from decentral.results.analysis.setting_words import flatten_settings
+from decentral.results.plots import figures
+from decentral.results.plots.figures import plots
+from decentral.results.plots.style import compute_limits
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
+from decentral.results.reporting.report import list_facts
+from decentral.results.reporting.setup_tables import list_provenance
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 

@@ -17,13 +17,13 @@ from decentral.launch.cli import app
 from decentral.launch.earlier_run import load_experiment
 from decentral.launch.plan.study import load_study_file
 from decentral.launch.run_folder.folder import RunFolder
-from decentral.results.combine import _group_versions, _list_versions, combine_runs
-from decentral.results.compare import build_summary, compare_pairs
-from decentral.results.fairness import list_warnings
-from decentral.results.headline import summarize_for_terminal
-from decentral.results.read import open_run
-from decentral.results.report import render_report
-from decentral.results.winners import find_winning_cells
+from decentral.results.analysis.compare import build_summary, compare_pairs
+from decentral.results.analysis.fairness import list_warnings
+from decentral.results.analysis.winners import find_winning_cells
+from decentral.results.reading.combine import _group_versions, _list_versions, combine_runs
+from decentral.results.reading.read import open_run
+from decentral.results.reporting.headline import summarize_for_terminal
+from decentral.results.reporting.report import render_report
 from tests.support.released_runs import unpack
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 

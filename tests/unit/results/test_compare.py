@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 from scipy import stats
 
-from decentral.results.compare import (
+from decentral.results.analysis.compare import (
     FINAL,
     LAST_ROUND,
     NO_EVALUATION,
@@ -21,13 +21,13 @@ from decentral.results.compare import (
     compare_pairs,
     summarize_jobs,
 )
+from decentral.results.analysis.quantities import DASH, Quantity
+from decentral.results.analysis.winners import find_best_arms
 from decentral.results.notebook import Results
-from decentral.results.quantities import DASH, Quantity
-from decentral.results.read import read_run
-from decentral.results.report import build_paired_table, render_report
-from decentral.results.run_data import Run
-from decentral.results.tables import Cell, build_terminal_table
-from decentral.results.winners import find_best_arms
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
+from decentral.results.reporting.report import build_paired_table, render_report
+from decentral.results.reporting.tables import Cell, build_terminal_table
 from tests.support import evaluation_times
 from tests.support.synthetic_run import LogEvent, SyntheticArm, SyntheticRun, edit
 

@@ -9,15 +9,15 @@ import pytest
 from typer.testing import CliRunner
 
 from decentral.launch.cli import app
-from decentral.results.read import read_run
-from decentral.results.report import render_report
-from decentral.results.run_data import NOT_TRUSTWORTHY
-from decentral.results.tables import (
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import NOT_TRUSTWORTHY
+from decentral.results.reporting.report import render_report
+from decentral.results.reporting.setup_tables import (
     build_emulation_table,
-    build_terminal_table,
     describe_compute_time,
     list_emulation_facts,
 )
+from decentral.results.reporting.tables import build_terminal_table
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 

@@ -11,18 +11,14 @@ import numpy as np
 import pytest
 from matplotlib.collections import QuadMesh
 
-from decentral.results.compare import LAST_ROUND, collect_final_metrics, summarize_jobs
-from decentral.results.figures import plot_metric_over_time, plots
-from decentral.results.metrics import (
-    aggregate_by_round,
-    aggregate_evaluations,
-    build_time_grid,
-    time_to_target,
-)
+from decentral.results.analysis.compare import LAST_ROUND, collect_final_metrics, summarize_jobs
+from decentral.results.analysis.metrics import aggregate_by_round, aggregate_evaluations, build_time_grid
+from decentral.results.analysis.target_times import time_to_target
 from decentral.results.notebook import Results
-from decentral.results.read import read_run
-from decentral.results.run_data import Run
-from decentral.results.style import PALETTE
+from decentral.results.plots.figures import plot_metric_over_time, plots
+from decentral.results.plots.style import PALETTE
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
 from tests.support.evaluation_times import rewrite_with_common_instants
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit, write_lines
 
@@ -187,6 +183,6 @@ def test_metrics_stay_constant_while_rounds_wait_for_offline_nodes(
     (shade,) = (each for each in axes.collections if isinstance(each, QuadMesh))
     assert shade.get_coordinates()[0, :, 0].tolist() == [1.5, 4.0]
     # If there are more instants than grid points, the grid still includes both ends of the pause.
-    monkeypatch.setattr("decentral.results.metrics._GRID_POINTS", 3)
+    monkeypatch.setattr("decentral.results.analysis.metrics._GRID_POINTS", 3)
     many = replace(one, evaluations=one.evaluations.query("not final"))
     assert build_time_grid(many).tolist() == [0, 1.25, 2.5, 3.75, 5]

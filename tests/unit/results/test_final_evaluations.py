@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from decentral.results.compare import summarize_curves
-from decentral.results.metrics import traffic_to_target
-from decentral.results.read import read_run
-from decentral.results.run_data import Run
+from decentral.results.analysis.compare import summarize_curves
+from decentral.results.analysis.target_times import traffic_to_target
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
 from tests.support.synthetic_run import LogEvent, SyntheticArm, SyntheticRun, write_lines
 
 

@@ -12,10 +12,10 @@ import pytest
 from matplotlib.figure import Figure
 
 import decentral as dc
-from decentral.results.export import export_decentralizepy
-from decentral.results.idle_rounds import delay_idle_rounds
-from decentral.results.metrics import aggregate_evaluations, average_training_loss
+from decentral.results.analysis.metrics import aggregate_evaluations, average_training_loss
 from decentral.results.notebook import Results
+from decentral.results.reading.idle_rounds import delay_idle_rounds
+from decentral.results.reporting.export import export_decentralizepy
 
 
 @pytest.mark.parametrize(

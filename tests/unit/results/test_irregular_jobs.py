@@ -8,11 +8,12 @@ from functools import partial
 import pandas as pd
 import pytest
 
-from decentral.results import idle_rounds, read, server_model, servers
-from decentral.results.evaluations import _RoundEndTimes, align_evaluations
-from decentral.results.job_reader import JobReader
-from decentral.results.log_file import read_log
-from decentral.results.run_data import DAMAGED
+from decentral.results.analysis import servers
+from decentral.results.reading import idle_rounds, read, server_model
+from decentral.results.reading.evaluations import _RoundEndTimes, align_evaluations
+from decentral.results.reading.job_reader import JobReader
+from decentral.results.reading.log_file import read_log
+from decentral.results.reading.run_data import DAMAGED
 from tests.support.hand_made_runs import NAN, assert_columns, make_job, make_network, make_run, make_table
 from tests.support.synthetic_run import write_lines
 

@@ -9,9 +9,9 @@ import pytest
 
 from decentral.launch.earlier_run import load_experiment
 from decentral.launch.run_folder.folder import RunFolder
-from decentral.results.combine import combine_runs
-from decentral.results.fairness import list_warnings
-from decentral.results.read import read_run
+from decentral.results.analysis.fairness import list_warnings
+from decentral.results.reading.combine import combine_runs
+from decentral.results.reading.read import read_run
 from tests.support.released_runs import unpack
 
 pytestmark = pytest.mark.slow

@@ -14,16 +14,18 @@ import pytest
 from matplotlib.figure import Figure
 from matplotlib.patches import StepPatch
 
-from decentral.results import event_table, figures, job_reader, log_file, metrics, recorded
-from decentral.results.distributions import BINS, count_in_bins, sample_nodes
-from decentral.results.forward_fill import forward_fill, forward_fill_in_parts
-from decentral.results.link_table import LinkTable
-from decentral.results.log_file import read_log
-from decentral.results.read import read_run
-from decentral.results.report import list_problems, render_report
-from decentral.results.run_data import NODE, Problem, Run
-from decentral.results.style import OFFLINE_BINS, new_figure, shade_offline_periods
-from decentral.results.timeline_figure import plot_timeline
+from decentral.results.analysis import metrics, recorded
+from decentral.results.plots import figures
+from decentral.results.plots.distributions import BINS, count_in_bins, sample_nodes
+from decentral.results.plots.style import OFFLINE_BINS, new_figure, shade_offline_periods
+from decentral.results.plots.timeline_figure import plot_timeline
+from decentral.results.reading import event_table, job_reader, log_file
+from decentral.results.reading.forward_fill import forward_fill, forward_fill_in_parts
+from decentral.results.reading.link_table import LinkTable
+from decentral.results.reading.log_file import read_log
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import NODE, Problem, Run
+from decentral.results.reporting.report import list_problems, render_report
 from tests.support.synthetic_run import LogEvent, SyntheticArm, SyntheticRun, edit
 
 NODES, SLOW = 1020, 300

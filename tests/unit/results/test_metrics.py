@@ -10,8 +10,7 @@ import pandas as pd
 import pytest
 from hypothesis import strategies as st
 
-from decentral.results import figures
-from decentral.results.metrics import (
+from decentral.results.analysis.metrics import (
     aggregate_by_round,
     average_over_seeds,
     select_curve_rows,
@@ -19,9 +18,10 @@ from decentral.results.metrics import (
     sum_traffic,
     t_interval,
 )
-from decentral.results.read import read_run
-from decentral.results.run_data import Run
-from decentral.results.tables import build_terminal_table
+from decentral.results.plots import figures
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
+from decentral.results.reporting.tables import build_terminal_table
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit
 
 FINITE = st.floats(-1e6, 1e6)

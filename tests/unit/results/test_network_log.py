@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from decentral.results.compare import summarize_jobs
-from decentral.results.metrics import (
+from decentral.results.analysis.compare import summarize_jobs
+from decentral.results.analysis.link_statistics import (
     FAST,
     SLOW,
     UNIFORM,
@@ -18,9 +18,9 @@ from decentral.results.metrics import (
     summarize_staleness,
     summarize_utilization,
 )
-from decentral.results.read import read_run
-from decentral.results.run_data import OUTCOMES, Run
-from decentral.results.tables import (
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import OUTCOMES, Run
+from decentral.results.reporting.tables import (
     build_outcome_table,
     build_staleness_table,
     build_terminal_table,

@@ -21,13 +21,13 @@ from typer.testing import CliRunner
 
 from decentral.errors import ConfigError
 from decentral.launch.cli import app
-from decentral.results.compare import compare_arms
-from decentral.results.headline import summarize_for_terminal
-from decentral.results.markup import escape_latex
+from decentral.results.analysis.compare import compare_arms
+from decentral.results.analysis.sweeps import describe_boundary_optima, select_hyperparameters
 from decentral.results.notebook import Results
-from decentral.results.report import render_report
-from decentral.results.sweeps import describe_boundary_optima, select_hyperparameters
-from decentral.results.tables import build_comparison_table
+from decentral.results.reporting.headline import summarize_for_terminal
+from decentral.results.reporting.markup import escape_latex
+from decentral.results.reporting.report import render_report
+from decentral.results.reporting.tables import build_comparison_table
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 GOOD = SyntheticArm(name="good", level=0.8, period_s=0.1)

@@ -23,10 +23,10 @@ from decentral.launch.plan.privacy_checks import (
     max_training_rounds,
     max_updates_per_round,
 )
-from decentral.results.headline import summarize_for_terminal
-from decentral.results.privacy import build_privacy_table
-from decentral.results.privacy_accountant import describe_guarantees, epsilon
-from decentral.results.read import read_run
+from decentral.results.analysis.privacy_accountant import describe_guarantees, epsilon
+from decentral.results.reading.read import read_run
+from decentral.results.reporting.headline import summarize_for_terminal
+from decentral.results.reporting.tables import build_privacy_table
 from tests.support.harness import make_algorithm_arm, run, write_and_load_experiment
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 

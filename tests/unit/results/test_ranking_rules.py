@@ -7,8 +7,9 @@ from dataclasses import replace
 import pandas as pd
 import pytest
 
-from decentral.results import compare, headline, tables, target_levels, winners
-from decentral.results.run_data import Metric
+from decentral.results.analysis import compare, target_levels, winners
+from decentral.results.reading.run_data import Metric
+from decentral.results.reporting import headline, tables
 from tests.support.hand_made_runs import (
     INF,
     NAN,

@@ -15,13 +15,13 @@ from hypothesis import strategies as st
 from matplotlib.figure import Figure
 
 from decentral.errors import ConfigError
-from decentral.results.compare import summarize_jobs
-from decentral.results.log_file import read_log
-from decentral.results.metrics import aggregate_evaluations
+from decentral.results.analysis.compare import summarize_jobs
+from decentral.results.analysis.metrics import aggregate_evaluations
 from decentral.results.notebook import Results
-from decentral.results.read import read_run
-from decentral.results.report import write_report
-from decentral.results.run_data import FIELDS, Run
+from decentral.results.reading.log_file import read_log
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import FIELDS, Run
+from decentral.results.reporting.report import write_report
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit
 
 TWO_ARMS = SyntheticRun(

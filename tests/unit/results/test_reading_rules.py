@@ -9,12 +9,12 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from decentral.results import metrics
-from decentral.results.evaluations import align_evaluations, mark_undefined
-from decentral.results.forward_fill import forward_fill, forward_fill_in_parts
-from decentral.results.log_file import read_log
-from decentral.results.read import read_run
-from decentral.results.run_data import FIELDS, NODE, Job
+from decentral.results.analysis import link_statistics, metrics, target_times
+from decentral.results.reading.evaluations import align_evaluations, mark_undefined
+from decentral.results.reading.forward_fill import forward_fill, forward_fill_in_parts
+from decentral.results.reading.log_file import read_log
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import FIELDS, NODE, Job
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit
 
 INF = math.inf
@@ -75,7 +75,7 @@ def test_lost_and_byzantine_nodes_are_not_evaluated(fields, scored, complete):
 )
 @pytest.mark.parametrize("block_bytes", [7, 1000])
 def test_only_damaged_lines_are_skipped(text, rounds, problems, block_bytes, *, tmp_path, monkeypatch):
-    monkeypatch.setattr("decentral.results.log_file._BLOCK_BYTES", block_bytes)
+    monkeypatch.setattr("decentral.results.reading.log_file._BLOCK_BYTES", block_bytes)
     path = tmp_path / "log.jsonl"
     path.write_text('{"v":1,"event":"header"}\n' + text, encoding="utf-8", newline="\n")
     log = read_log(path)
@@ -147,7 +147,7 @@ def test_node_is_left_out_only_if_its_metric_is_never_defined():
 )
 def test_first_crossing_of_the_target_counts(target, is_conclusive, expected):
     means = np.array([0.1, NAN, 0.5, 0.2, 0.6])
-    curve = metrics.MeanCurve(np.arange(5.0), np.array([0, 0, 0.5, 2, 3]), means, True, is_conclusive)
+    curve = target_times.MeanCurve(np.arange(5.0), np.array([0, 0, 0.5, 2, 3]), means, True, is_conclusive)
     np.testing.assert_array_equal(curve.find_crossing(target), expected)
 
 
@@ -156,7 +156,7 @@ def test_first_crossing_of_the_target_counts(target, is_conclusive, expected):
     [([10], INF), ([10, 14.9], INF), ([10, 15], 15), ([1, 4, 50, 100], 50), ([0, 10], INF)],
 )
 def test_fast_links_start_at_the_largest_jump_of_at_least_a_half(bandwidths, expected):
-    assert metrics.find_bandwidth_threshold(np.array(bandwidths, float)) == expected
+    assert link_statistics.find_bandwidth_threshold(np.array(bandwidths, float)) == expected
 
 
 def test_training_loss_leaves_out_idle_nodes_but_not_diverged_ones(run):
@@ -168,7 +168,7 @@ def test_training_loss_leaves_out_idle_nodes_but_not_diverged_ones(run):
 def test_round_is_idle_if_the_count_of_aggregated_messages_does_not_grow(run):
     rows = [(0, 1, 0, NAN), (0, 2, 2, 1.0), (0, 3, 2, NAN), (1, 1, 1, 0.0), (1, 2, 3, 5.0)]
     rounds = make_table("node round aggregated staleness", *rows)
-    table = metrics.summarize_staleness(replace(run, rounds=rounds))
+    table = link_statistics.summarize_staleness(replace(run, rounds=rounds))
     np.testing.assert_allclose(table[["mean", "p95", "largest", "idle"]], [[2, 4.6, 5, 2 / 5]])
 
 
@@ -187,5 +187,5 @@ def test_traffic_of_a_node_that_was_not_evaluated_counts_until_the_end_of_its_ro
     flags = {"final": False, "undefined": False, "left_out": False}
     evaluations = make_table("node finished time_s score total_bytes", *rows, split="test", **flags)
     evaluations = evaluations.astype({"arm": run.evaluations["arm"].dtype})
-    table = metrics.traffic_to_target(replace(run, evaluations=evaluations), 1.0)
+    table = target_times.traffic_to_target(replace(run, evaluations=evaluations), 1.0)
     assert table[["below_s", "time_s", "below_bytes", "bytes"]].to_numpy().tolist() == [[1, 1.5, 1e6, 3.5e6]]

@@ -19,13 +19,13 @@ import decentral
 from decentral.errors import ConfigError, RunFailed
 from decentral.files.recorded_fields import ROUND_FIELDS, convert_recorded_fields
 from decentral.node.node import Node
-from decentral.results.export import export_decentralizepy
-from decentral.results.figures import list_recorded_plots
+from decentral.results.analysis.recorded import average_by_round, average_by_time
 from decentral.results.notebook import Results
-from decentral.results.recorded import average_by_round, average_by_time
-from decentral.results.report import render_report, write_report
-from decentral.results.run_data import FIELDS
-from decentral.results.style import encode_figure
+from decentral.results.plots.figures import list_recorded_plots
+from decentral.results.plots.style import encode_figure
+from decentral.results.reading.run_data import FIELDS
+from decentral.results.reporting.export import export_decentralizepy
+from decentral.results.reporting.report import render_report, write_report
 from tests.support import harness
 from tests.support.html_pages import Page
 from tests.support.synthetic_run import LogEvent, SyntheticArm, SyntheticRun, edit

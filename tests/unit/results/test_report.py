@@ -16,12 +16,12 @@ import decentral
 from decentral.launch.cli import app
 from decentral.launch.cli.output import show_comparison, show_summary
 from decentral.launch.report_process import reporter
-from decentral.results import figures
-from decentral.results.figures import plots
-from decentral.results.headline import build_headline, describe_traffic, summarize_for_terminal
-from decentral.results.read import read_run
-from decentral.results.report import list_facts, render_report, write_report
-from decentral.results.style import encode_figure, find_shared_periods
+from decentral.results.plots import figures
+from decentral.results.plots.figures import plots
+from decentral.results.plots.style import encode_figure, find_shared_periods
+from decentral.results.reading.read import read_run
+from decentral.results.reporting.headline import build_headline, describe_traffic, summarize_for_terminal
+from decentral.results.reporting.report import list_facts, render_report, write_report
 from tests.support.html_pages import Page
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from decentral.results.report import write_report
+from decentral.results.reporting.report import write_report
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")

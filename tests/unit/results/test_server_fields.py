@@ -11,10 +11,10 @@ import pytest
 from matplotlib.figure import Figure
 
 from decentral.errors import ConfigError
-from decentral.results.export import export_decentralizepy
-from decentral.results.figures import list_recorded_plots
+from decentral.results.analysis.recorded import average_by_round, tabulate_fields
 from decentral.results.notebook import Results
-from decentral.results.recorded import average_by_round, tabulate_fields
+from decentral.results.plots.figures import list_recorded_plots
+from decentral.results.reporting.export import export_decentralizepy
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit, write_lines
 
 

@@ -9,9 +9,9 @@ import pandas as pd
 import pytest
 from scipy import stats
 
-from decentral.results import statistics
-from decentral.results.statistics import Estimate
-from decentral.results.winners import advise_on_costs
+from decentral.results.analysis import statistics
+from decentral.results.analysis.statistics import Estimate
+from decentral.results.analysis.winners import advise_on_costs
 
 INF = math.inf
 NAN = math.nan

@@ -9,14 +9,16 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from decentral.results import figures
-from decentral.results.compare import COSTS, compare_arms
-from decentral.results.metrics import find_asynchronous_arms, find_round_ranges, summarize_staleness
-from decentral.results.quantities import DASH
-from decentral.results.read import read_run
-from decentral.results.report import build_comparison_table, build_paired_table, render_report
-from decentral.results.run_data import Run
-from decentral.results.tables import build_emulation_table, build_staleness_table
+from decentral.results.analysis.compare import COSTS, compare_arms
+from decentral.results.analysis.link_statistics import summarize_staleness
+from decentral.results.analysis.metrics import find_asynchronous_arms, find_round_ranges
+from decentral.results.analysis.quantities import DASH
+from decentral.results.plots import figures
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
+from decentral.results.reporting.report import build_comparison_table, build_paired_table, render_report
+from decentral.results.reporting.setup_tables import build_emulation_table
+from decentral.results.reporting.tables import build_staleness_table
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 SPEC = SyntheticRun(arms=(SyntheticArm(name="pairs"), SyntheticArm(name="mosaic", level=0.65)), seeds=(1, 2))

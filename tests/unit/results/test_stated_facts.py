@@ -6,19 +6,12 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from decentral.results import (
-    assumptions,
-    distributions,
-    fairness,
-    local_evaluation,
-    periods,
-    privacy,
-    privacy_accountant,
-    tables,
-)
-from decentral.results.arm_conditions import Conditions, find_differences
-from decentral.results.quantities import DASH
-from decentral.results.run_data import Metric
+from decentral.results.analysis import assumptions, fairness, local_evaluation, periods, privacy_accountant
+from decentral.results.analysis.quantities import DASH
+from decentral.results.plots import distributions
+from decentral.results.reading.arm_conditions import Conditions, find_differences
+from decentral.results.reading.run_data import Metric
+from decentral.results.reporting import setup_tables, tables
 from tests.support.hand_made_runs import (
     INF,
     NAN,
@@ -158,7 +151,7 @@ def test_emulation_table_converts_the_effective_settings_to_their_units():
         "permanent message loss": "20 %",
         "compute time per round": "1 to 3 s",
     }
-    _, rows = tables.build_emulation_table(run)
+    _, rows = setup_tables.build_emulation_table(run)
     assert {name: text for name, text in rows if name in expected} == expected
 
 
@@ -247,7 +240,7 @@ def test_leakage_is_a_mean_per_job_and_chance_depends_on_the_other_nodes():
     rows = [("a", 1, 0.5, 0), ("a", 1, 0.6, 0), ("a", 1, 1.0, 0.9), ("a", 2, 0.4, 0.1), ("b", 1, 0.9, 1)]
     leakage = make_table("leakage", "arm seed membership linked", *rows, ("c", 1, NAN, NAN))
     run = make_run(make_job("a", nodes=5), make_job("b", nodes=11), make_job("c"), leakage=leakage)
-    assert list_texts(privacy.build_privacy_table(run)) == [
+    assert list_texts(tables.build_privacy_table(run)) == [
         ["a", "0.700, 0.400", "30.0, 10.0", "25.0"],
         ["b", "0.900", "100.0", "10.0"],
     ]

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from decentral.results import statistics
-from decentral.results.quantities import format_ratio
+from decentral.results.analysis import statistics
+from decentral.results.analysis.quantities import format_ratio
 from tests.support.calibration import CLAIMS, DESIGNS, INTERVALS, measure_rates
 
 TRIALS = 1000

@@ -8,7 +8,9 @@ import numpy as np
 import pytest
 
 from decentral.errors import RunFailed
-from decentral.results import compare, headline, scenarios, sweeps, winners
+from decentral.results.analysis import compare, sweeps, winners
+from decentral.results.reading import scenarios
+from decentral.results.reporting import headline, sweep_tables
 from tests.support.hand_made_runs import (
     ARM_NAMES,
     INF,
@@ -97,7 +99,7 @@ def test_each_arm_has_its_own_best_hyperparameters_in_each_scenario(make_sweep):
         ("y", [4, 2], [0.9]),
         ("y", [8, None], around(0.8)),
     )
-    table = sweeps.build_sweep_table(run)
+    table = sweep_tables.build_sweep_table(run)
     assert table.headings == ["arm", "nodes", "train.lr = 1", "train.lr = 2", "without train.lr"]
     assert list_texts(table) == [
         ["x", "4", "50.00 ± 2.48", "60.00 ± 2.48", ""],
@@ -118,7 +120,7 @@ def test_each_arm_has_its_own_best_hyperparameters_in_each_scenario(make_sweep):
 def test_equally_fast_values_are_all_bold_and_are_no_edge_of_the_grid(make_sweep):
     variants = [("x", [1], [2, 3, 4]), ("x", [2], [4, 3, 2]), ("x", [3], [1, 5, 6]), ("x", [4], [1, 1, INF])]
     run = make_sweep({"train.lr": [1, 2, 3, 4]}, *variants, stopped=True)
-    assert list_bold_texts(sweeps.build_sweep_table(run)) == ["3.00", "3.00"]
+    assert list_bold_texts(sweep_tables.build_sweep_table(run)) == ["3.00", "3.00"]
     assert headline._describe_sweep(run).startswith("For x, several values are equally fast")
     assert sweeps.describe_boundary_optima(run) == []
 
@@ -129,7 +131,7 @@ def test_equally_fast_values_are_all_bold_and_are_no_edge_of_the_grid(make_sweep
 def test_without_hyperparameters_only_a_significant_winner_is_bold(make_sweep, stopped, best):
     variants = [(arm, [nodes], around(0.5)) for arm in "xy" for nodes in (4, 8)]
     run = make_sweep(SIZES, *variants, stopped=stopped, significant="c")
-    looks = [[cell.look for cell in row[1:]] for row in sweeps.build_sweep_table(run).rows]
+    looks = [[cell.look for cell in row[1:]] for row in sweep_tables.build_sweep_table(run).rows]
     assert looks == [["", ""], ["best", ""]]
     assert headline._describe_sweep(run) == (
         f"{best} with nodes = 4: y. {best} with nodes = 8: no arm is significantly better than the others."
@@ -139,7 +141,7 @@ def test_without_hyperparameters_only_a_significant_winner_is_bold(make_sweep, s
 def test_slowdown_is_relative_to_the_first_arm_with_the_same_values(make_sweep):
     baselines = [("x", [4], [1, 2, 4]), ("x", [8], [2, 4, 8])]
     others = [("y", [4], [3, 6, 12]), ("y", [8], [1, 2, 4]), ("z", [None], [4, 8, 16])]
-    _, table = sweeps.build_sweep_section(make_sweep(SIZES, *baselines, *others, stopped=True)).slower
+    _, table = sweep_tables.build_sweep_section(make_sweep(SIZES, *baselines, *others, stopped=True)).slower
     assert list_texts(table) == [["y", "3.00", "0.50"], ["z", "4.00", "2.00"]]
 
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from decentral.results.headline import summarize_for_terminal
 from decentral.results.notebook import Results
-from decentral.results.paper_table import format_paper_table
-from decentral.results.read import read_run
-from decentral.results.run_data import Run
-from decentral.results.tables import build_terminal_table
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
+from decentral.results.reporting.headline import summarize_for_terminal
+from decentral.results.reporting.paper_table import format_paper_table
+from decentral.results.reporting.tables import build_terminal_table
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 pytestmark = pytest.mark.slow

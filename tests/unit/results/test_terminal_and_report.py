@@ -7,12 +7,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from decentral.results.compare import compare_arms
-from decentral.results.quantities import MB, SECONDS, build_difference_quantity, build_quantities
-from decentral.results.read import read_run
-from decentral.results.report import render_report
-from decentral.results.run_data import Metric
-from decentral.results.tables import build_terminal_table, describe_topologies, format_result_column
+from decentral.results.analysis.compare import compare_arms
+from decentral.results.analysis.quantities import MB, SECONDS, build_difference_quantity, build_quantities
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Metric
+from decentral.results.reporting.report import render_report
+from decentral.results.reporting.setup_tables import describe_topologies
+from decentral.results.reporting.tables import build_terminal_table, format_result_column
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 

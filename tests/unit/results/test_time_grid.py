@@ -9,9 +9,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from decentral.results.metrics import aggregate_by_time, aggregate_on_grid, build_time_grid
-from decentral.results.read import read_run
-from decentral.results.run_data import Run
+from decentral.results.analysis.metrics import aggregate_by_time, aggregate_on_grid, build_time_grid
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
 from tests.support.evaluation_times import make_evaluations, with_evaluations
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 

@@ -14,26 +14,27 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import stats
 
-from decentral.results.compare import build_summary, compare_arms, summarize_jobs
-from decentral.results.headline import (
-    build_headline,
-    describe_final_results,
-    explain_headline,
-    summarize_for_terminal,
-)
-from decentral.results.metrics import (
-    aggregate_on_grid,
+from decentral.results.analysis.compare import build_summary, compare_arms, summarize_jobs
+from decentral.results.analysis.metrics import aggregate_on_grid
+from decentral.results.analysis.quantities import format_target_times
+from decentral.results.analysis.target_levels import tabulate_level_times
+from decentral.results.analysis.target_times import (
     compute_time_ratios,
     find_target,
     summarize_time_to_target,
     time_to_target,
 )
-from decentral.results.paper_table import format_paper_table
-from decentral.results.read import read_run
-from decentral.results.report import render_report
-from decentral.results.run_data import Metric, Run
-from decentral.results.tables import build_target_table, build_terminal_table, format_target_times
-from decentral.results.target_levels import tabulate_level_times
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Metric, Run
+from decentral.results.reporting.headline import (
+    build_headline,
+    describe_final_results,
+    explain_headline,
+    summarize_for_terminal,
+)
+from decentral.results.reporting.paper_table import format_paper_table
+from decentral.results.reporting.report import render_report
+from decentral.results.reporting.tables import build_target_table, build_terminal_table
 from tests.support.evaluation_times import make_evaluations, with_evaluations
 from tests.support.paths import ROOT
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit

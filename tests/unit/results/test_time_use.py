@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from decentral.results.figures import plots
-from decentral.results.time_use import divide_time, plot_time_use
+from decentral.results.plots.figures import plots
+from decentral.results.plots.time_use import divide_time, plot_time_use
 from tests.support.hand_made_runs import NAN, list_arms, make_job, make_network, make_run, make_table
 
 COLUMNS = "node round time_s train_s aggregated"

@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 from matplotlib.colors import to_hex
 from matplotlib.figure import Figure
 
-from decentral.results import figures
-from decentral.results.figures import plots
-from decentral.results.read import read_run
-from decentral.results.report import render_report
-from decentral.results.run_data import Run
-from decentral.results.timeline_figure import assign_lanes, merge_spans, plot_timeline, select_nodes
+from decentral.results.plots import figures
+from decentral.results.plots.figures import plots
+from decentral.results.plots.timeline_figure import assign_lanes, merge_spans, plot_timeline, select_nodes
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
+from decentral.results.reporting.report import render_report
 from tests.support.html_pages import Page
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 

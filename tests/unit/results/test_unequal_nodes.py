@@ -9,8 +9,10 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from decentral.results import compare, curves, export, metrics, recorded, tables
-from decentral.results.run_data import JOB, NODE
+from decentral.results.analysis import compare, metrics, recorded, target_times
+from decentral.results.plots import curves
+from decentral.results.reading.run_data import JOB, NODE
+from decentral.results.reporting import export, tables
 from tests.support.hand_made_runs import (
     INF,
     NAN,
@@ -141,22 +143,22 @@ def test_default_target_uses_the_best_mean_of_the_last_values_without_diverged_a
         "c": [[0.1, 0.9, 0.9], [0.3, 0.9, NAN]],
     }
     run = make_curve_run({arm: sign * np.array(seeds) for arm, seeds in values.items()}, target=None, **parts)
-    assert metrics.find_target(run).value == sign * 0.56
+    assert target_times.find_target(run).value == sign * 0.56
 
 
 def test_node_that_is_left_out_does_not_delay_the_target():
     rows = [(0, 0, 0, 0.1, False), (0, 1, 1, 0.4, False), (1, 0, 0, 0.3, False), (1, 1, 1, 0.8, False)]
     evaluations = make_table("evaluation", "node round time_s score left_out", *rows, (2, 0, 0, NAN, True))
     run = make_run(make_job(nodes=3), evaluations=evaluations.assign(undefined=evaluations["left_out"]))
-    assert metrics.find_target(run).value == 0.56
-    assert_columns(metrics.time_to_target(run, 0.6), time_s=[1])
-    assert_columns(metrics.time_to_target(run, 0.61), time_s=[NAN])
+    assert target_times.find_target(run).value == 0.56
+    assert_columns(target_times.time_to_target(run, 0.6), time_s=[1])
+    assert_columns(target_times.time_to_target(run, 0.61), time_s=[NAN])
 
 
 def test_job_that_was_stopped_might_have_reached_a_harder_target():
     run = make_curve_run({"a": [[0.1, 0.5], [0.1, 0.6]]})
     stopped = replace(run, jobs=(make_job(stopped_s=1.0), make_job(seed=2)))
-    assert_columns(metrics.time_to_target(stopped, 0.9), time_s=[NAN, INF])
+    assert_columns(target_times.time_to_target(stopped, 0.9), time_s=[NAN, INF])
 
 
 def test_unranked_arm_is_never_the_baseline_of_the_ratios():
@@ -169,7 +171,7 @@ def test_unranked_arm_is_never_the_baseline_of_the_ratios():
         ("c", 2, 9, NAN),
     ]
     times = pd.DataFrame(rows, columns=["arm", "seed", "below_s", "time_s"])
-    table = metrics.summarize_time_to_target(times, ["a"])
+    table = target_times.summarize_time_to_target(times, ["a"])
     assert set(table["fastest"]) == {"b"}
     assert_columns(table, below_s=[0.5, 1.5, 5], time_s=[1, 3, 6], reached=[2, 2, 1], unfinished=[0, 0, 1])
     assert_columns(table, slower=[0.375, 1, 3], least=[0.1875, 1, 2.5], most=[0.75, 1, 6])

@@ -11,17 +11,17 @@ import pandas as pd
 import pytest
 
 from decentral.launch.plan.study import build_study
-from decentral.results.compare import compare_arms
-from decentral.results.export import export_decentralizepy
-from decentral.results.headline import build_headline, describe_final_results, describe_traffic
-from decentral.results.metrics import find_target
-from decentral.results.paper_table import format_paper_table
-from decentral.results.quantities import DASH, MINUS
-from decentral.results.read import read_run
-from decentral.results.report import render_report
-from decentral.results.run_data import Run
-from decentral.results.tables import build_target_table, build_traffic_table
-from decentral.results.winners import find_best_arms
+from decentral.results.analysis.compare import compare_arms
+from decentral.results.analysis.quantities import DASH, MINUS
+from decentral.results.analysis.target_times import find_target
+from decentral.results.analysis.winners import find_best_arms
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import Run
+from decentral.results.reporting.export import export_decentralizepy
+from decentral.results.reporting.headline import build_headline, describe_final_results, describe_traffic
+from decentral.results.reporting.paper_table import format_paper_table
+from decentral.results.reporting.report import render_report
+from decentral.results.reporting.tables import build_target_table, build_traffic_table
 from tests.support.harness import run, write_and_load_experiment
 
 pytestmark = pytest.mark.slow

@@ -16,11 +16,12 @@ from matplotlib.image import imread
 
 import decentral
 from decentral.launch.cli.output import show_comparison
-from decentral.results import figures, labels, report
-from decentral.results.csv_text import format_csv
-from decentral.results.labels import make_label, make_unique_labels
-from decentral.results.read import read_run
-from decentral.results.style import add_arm_legend, assign_styles, encode_figure, new_figure
+from decentral.results.plots import figures, labels
+from decentral.results.plots.labels import make_label, make_unique_labels
+from decentral.results.plots.style import add_arm_legend, assign_styles, encode_figure, new_figure
+from decentral.results.reading.read import read_run
+from decentral.results.reporting import report
+from decentral.results.reporting.csv_text import format_csv
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 NAMES = ["=1+1", "<b>x<b>", "$x^$", "[red]:smile:", "_hid", "NA", "1e3", "'a"]

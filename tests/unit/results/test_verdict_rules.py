@@ -14,9 +14,17 @@ import pandas as pd
 import pytest
 from scipy import stats
 
-from decentral.results import compare, fairness, headline, metrics, sweeps, target_levels, winners
-from decentral.results.read import read_run
-from decentral.results.run_data import NOT_TRUSTWORTHY, Fidelity, Metric
+from decentral.results.analysis import (
+    compare,
+    fairness,
+    sweeps,
+    target_levels,
+    target_times,
+    winners,
+)
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import NOT_TRUSTWORTHY, Fidelity, Metric
+from decentral.results.reporting import headline, sweep_tables
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
 INF = math.inf
@@ -216,7 +224,9 @@ def test_warning_needs_a_negligible_gain_in_metric_and_loss(
 def test_default_target_is_nine_tenths_of_the_improvement(
     short_run, higher_is_better, initial, final, expected
 ):
-    target = metrics.find_target(with_metric(short_run, Metric("score", higher_is_better), initial, final))
+    target = target_times.find_target(
+        with_metric(short_run, Metric("score", higher_is_better), initial, final)
+    )
     assert (target and target.value) == expected
 
 
@@ -260,7 +270,7 @@ def test_few_seeds_are_counted_and_three_are_tested(bounds, expected):
     rows = [("arm", seed, *each) for seed, each in enumerate(bounds)]
     rows += [("other", seed, 1.0, 2.0) for seed in range(len(bounds))]
     times = pd.DataFrame(rows, columns=["arm", "seed", "below_s", "time_s"])
-    assert metrics.count_slower_seeds(times, "arm", "other") == expected
+    assert target_times.count_slower_seeds(times, "arm", "other") == expected
 
 
 @pytest.mark.parametrize(
@@ -358,4 +368,4 @@ def test_best_value_at_an_edge_is_reported_if_the_sweep_can_go_on(key, tried, be
     ],
 )
 def test_slowdown_needs_finite_times_for_all_seeds(times, baseline, start):
-    assert sweeps.format_slowdown(make_trial(times=times), make_trial(times=baseline)).startswith(start)
+    assert sweep_tables.format_slowdown(make_trial(times=times), make_trial(times=baseline)).startswith(start)

@@ -16,14 +16,14 @@ from typer.testing import CliRunner
 
 from decentral.errors import ConfigError
 from decentral.launch.cli import app
-from decentral.results import report
-from decentral.results.compare import compare_arms, summarize_jobs
-from decentral.results.headline import build_headline, summarize_for_terminal
+from decentral.results.analysis.compare import compare_arms, summarize_jobs
+from decentral.results.analysis.view import View, parse_assignments
 from decentral.results.notebook import Results
-from decentral.results.paper_table import format_paper_table
-from decentral.results.read import read_run
-from decentral.results.style import assign_run_styles
-from decentral.results.view import View, parse_assignments
+from decentral.results.plots.style import assign_run_styles
+from decentral.results.reading.read import read_run
+from decentral.results.reporting import report
+from decentral.results.reporting.headline import build_headline, summarize_for_terminal
+from decentral.results.reporting.paper_table import format_paper_table
 from tests.support.hand_made_runs import make_curve_run
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun, edit
 

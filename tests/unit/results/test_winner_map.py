@@ -8,9 +8,9 @@ from statistics import geometric_mean
 
 import pytest
 
-from decentral.results.headline import build_headline, explain_headline
-from decentral.results.rankings import rank_cell
-from decentral.results.winner_map import Outcome, compare_in_cell, plot_winner_map
+from decentral.results.analysis.rankings import rank_cell
+from decentral.results.plots.winner_map import Outcome, compare_in_cell, plot_winner_map
+from decentral.results.reporting.headline import build_headline, explain_headline
 from tests.support.hand_made_runs import ARM_NAMES, make_curve_run, make_network, make_table
 
 TIMES = "\N{MULTIPLICATION SIGN}"

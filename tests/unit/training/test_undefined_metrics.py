@@ -13,10 +13,10 @@ import pytest
 import decentral
 from decentral.errors import ConfigError
 from decentral.launch.python_api import FinishedRun
-from decentral.results.evaluations import mark_undefined
-from decentral.results.metrics import aggregate_nodes, select_curve_rows
-from decentral.results.run_data import JOB
-from decentral.results.tables import build_terminal_table
+from decentral.results.analysis.metrics import aggregate_nodes, select_curve_rows
+from decentral.results.reading.evaluations import mark_undefined
+from decentral.results.reading.run_data import JOB
+from decentral.results.reporting.tables import build_terminal_table
 
 MODULE = """
 import numpy as np

@@ -8,8 +8,8 @@ import pytest
 from typer.testing import CliRunner
 
 from decentral.launch.cli import app
-from decentral.results.read import read_run
-from decentral.results.report import render_report
+from decentral.results.reading.read import read_run
+from decentral.results.reporting.report import render_report
 
 SLOW_OVER_TCP = """
 name = "first-lines"

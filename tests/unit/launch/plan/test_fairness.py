@@ -17,10 +17,10 @@ from decentral.launch.plan.fairness import describe_unequal_jobs
 from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.shared_compute import share_compute_times
 from decentral.launch.plan.study import build_study
-from decentral.results.fairness import describe_unequal_conditions
+from decentral.results.analysis.fairness import describe_unequal_conditions
 from decentral.results.notebook import Results
-from decentral.results.read import read_run
-from decentral.results.report import render_report
+from decentral.results.reading.read import read_run
+from decentral.results.reporting.report import render_report
 from tests.support.harness import write_and_load_experiment
 from tests.support.paths import ROOT
 

@@ -10,7 +10,7 @@ from decentral.errors import ConfigError
 from decentral.launch.experiment.sweep import tuned_scenario_notes
 from decentral.launch.plan.fairness import describe_unequal_jobs
 from decentral.launch.plan.study import Study, build_study
-from decentral.results.scenarios import is_scenario
+from decentral.results.reading.scenarios import is_scenario
 from tests.support.harness import write_and_load_experiment
 
 EXPERIMENT = """

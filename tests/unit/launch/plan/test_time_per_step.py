@@ -11,7 +11,7 @@ import decentral
 from decentral.errors import ConfigError
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.plan.study import Study, build_study
-from decentral.results.tables import describe_compute_time
+from decentral.results.reporting.setup_tables import describe_compute_time
 from tests.support.harness import write_and_load_experiment
 
 EXPERIMENT = """

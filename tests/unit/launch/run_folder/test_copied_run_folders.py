@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from pandas.testing import assert_frame_equal
 
-from decentral.results.read import read_run
+from decentral.results.reading.read import read_run
 from tests.support.synthetic_run import SyntheticRun
 
 

@@ -1,0 +1,77 @@
+"""Say how the conditions differ between the arms that a run ranks together."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from decentral.errors import join_with_and
+from decentral.results.analysis.sweeps import describe_boundary_optima, find_sweep_run, find_tuning_run
+from decentral.results.reading.arm_conditions import Conditions, Difference, find_differences
+from decentral.results.reading.code_versions import describe_code_edits
+from decentral.results.reading.run_data import Run
+from decentral.results.reading.scenarios import describe_unequal_grids
+
+
+def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
+    """Return the sentences that say why the comparison may be unfair. They belong beside every ranking.
+
+    With ``for_paper``, the sentences give no advice to the user.
+    """
+    sweep_run = find_tuning_run(run) or find_sweep_run(run)
+    warnings = [*run.warnings, *describe_code_edits(run.manifest), *describe_unequal_conditions(run)]
+    warnings += _describe_legacy_sending(run, for_paper=for_paper)
+    if sweep_run is None:
+        return warnings
+    if sweep_run is not run:
+        warnings += [f"Tuning: {text}" for text in describe_code_edits(sweep_run.manifest)]
+    edges = describe_boundary_optima(sweep_run)
+    if edges and for_paper:
+        edges = ["Some of the best hyperparameters are at the edge of their grid"]
+    grids = [f"{line}." for line in (*describe_unequal_grids(sweep_run.resolved), *edges)]
+    return warnings + grids
+
+
+def _describe_legacy_sending(run: Run, *, for_paper: bool) -> list[str]:
+    """Return a sentence if senders have waited for a receipt after every message, as up to version 0.3.0."""
+    arms = {
+        arm
+        for (arm, _), header in run.network.headers.items()
+        if header.get("tcp") or header.get("contention") == "real"
+        if run.settings.get(arm, {}).get("run", {}).get("legacy_sending")
+    }
+    if not arms:
+        return []
+    names = join_with_and([f'"{arm}"' for arm in run.settings if arm in arms])
+    where = "this run" if len(arms) == len(run.settings) else names
+    sentence = (
+        f"In {where}, a sender waited for a receipt after every message, as in decentral 0.3.0. TCP does not "
+        "do that, so the results overstate the cost of fragments."
+    )
+    return [sentence if for_paper else f"{sentence} Start a new run to correct them."]
+
+
+def describe_unequal_conditions(run: Run) -> list[str]:
+    """Return a sentence for each difference in speed, links, graph, data or budget between ranked arms.
+
+    The result also covers the run's tuning, because unequal conditions bias the choice of hyperparameters.
+    """
+    sentences = {each.subject: each.describe() for each in _find_run_differences(run)}
+    if (tuning := find_tuning_run(run)) is not None:
+        for each in _find_run_differences(tuning):
+            sentences.setdefault(each.subject, each.describe("The candidates of the tuning"))
+    return list(sentences.values())
+
+
+def _find_run_differences(run: Run) -> list[Difference]:
+    """Compare one job of each arm, if possible of the lowest seed with which the most arms have started."""
+    ranked = run.settings.keys() - set(run.upper_bounds)
+    started = [job for job in run.jobs if job.found and job.arm in ranked]
+    counts = Counter(job.seed for job in started)
+    seed = max(sorted(counts), key=counts.__getitem__, default=None)
+    settings = run.settings
+    conditions: dict[str, Conditions] = {}
+    for job in started:
+        if job.seed == seed or job.arm not in conditions:
+            header = run.network.headers.get((job.arm, job.seed), {})
+            conditions[job.arm] = Conditions(settings[job.arm], header.get("compute_s", ()), job.rows)
+    return find_differences(list(conditions.values()), run.resolved)

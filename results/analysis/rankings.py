@@ -1,0 +1,157 @@
+"""Rank the arms of a sweep over two keys by their times to the target, in each cell and over all cells."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from itertools import product
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from decentral.errors import join_with_and
+from decentral.results.analysis import statistics
+from decentral.results.analysis.statistics import Floats
+from decentral.results.analysis.sweeps import Trial, find_sweep_run, list_trials, list_tried_values
+from decentral.results.analysis.target_times import find_target, list_cut_off_arms
+from decentral.results.analysis.winners import collect_costs, is_trustworthy
+from decentral.results.reading.run_data import Run
+from decentral.results.reading.scenarios import is_scenario
+
+MAX_PANELS = 12
+
+
+class Standing(NamedTuple):
+    """The result of one arm in one cell, with its best hyperparameters.
+
+    Attributes:
+        arm: the name of the arm in the experiment file.
+        variant: the name that the sweep gave to the arm with these values.
+        ratio: its time to the target over that of the fastest arm, as a geometric mean over seeds.
+        is_bound: whether ``ratio`` is a lower bound, because the arm missed the target with some seed.
+        is_unbeaten: whether the arm is not significantly slower than the fastest one.
+    """
+
+    arm: str
+    variant: str
+    ratio: float
+    is_bound: bool
+    is_unbeaten: bool
+
+
+def find_map_entries(run: Run) -> dict[str, list[Any]]:
+    """Return the entries of the sweep that span the map, with their values, or {} if there is no map.
+
+    These are the scenario entries. With fewer than two of them, the sweep must vary exactly two entries.
+    """
+    if find_sweep_run(run) is not run or find_target(run) is None or not is_trustworthy(run):
+        return {}
+    tried = {entry: list_tried_values(run, None, entry) for entry in run.resolved["sweep"]}
+    varied = [entry for entry, values in tried.items() if len(values) > 1]
+    entries = varied if len(varied) == 2 else [entry for entry in varied if is_scenario(entry)]
+    if len(entries) < 2 or len({trial.arm for trial in select_trials(run, {})}) < 2:
+        return {}
+    if math.prod(len(tried[entry]) for entry in entries[:-2]) > MAX_PANELS:
+        return {}
+    return {entry: tried[entry] for entry in entries}
+
+
+def list_cells(entries: Mapping[str, Sequence[Any]]) -> list[dict[str, Any]]:
+    """Return each combination of the values of ``entries``."""
+    return [dict(zip(entries, values, strict=True)) for values in product(*entries.values())]
+
+
+def select_trials(run: Run, cell: Mapping[str, Any]) -> list[Trial]:
+    """Return the ranked trials of ``cell``. An arm that ignores a swept key competes at all its values."""
+    return [
+        trial
+        for trial in list_trials(run)
+        if trial.name not in run.upper_bounds
+        and all(trial.values[entry] in (None, value) for entry, value in cell.items())
+    ]
+
+
+def collect_times(run: Run, cell: Mapping[str, Any]) -> tuple[dict[str, Floats], dict[str, str]] | str:
+    """Return the bounds on the time and the arm of each variant in ``cell``, or why they cannot be ranked."""
+    methods = {trial.name: trial.arm for trial in select_trials(run, cell)}
+    if len(set(methods.values())) < 2:
+        return "no comparison"
+    times = collect_costs(run, methods)
+    if not times or methods.keys() & set(list_cut_off_arms(run)):
+        return "unknown"
+    if not all(bounds[:, 1].all() for bounds in times.values()):
+        return "reached at the start"
+    if statistics.find_leader(times) is None:
+        return "not reached"
+    return times, methods
+
+
+def rank_cell(run: Run, cell: Mapping[str, Any]) -> list[Standing] | str:
+    """Return the standings of the arms in ``cell``, fastest first, or why they cannot be ranked."""
+    found = collect_times(run, cell)
+    return found if isinstance(found, str) else rank_times(*found)
+
+
+def rank_times(times: Mapping[str, Floats], methods: Mapping[str, str]) -> list[Standing]:
+    """Rank the arms by the bounds on their variants' ``times``. Some variant must have finite bounds."""
+    means = {name: _average_time(bounds) for name, bounds in times.items()}
+    missed = {name for name, bounds in times.items() if np.isinf(bounds).any()}
+    fastest = min((name for name in times if name not in missed), key=means.__getitem__)
+    rivals = statistics.list_unbeaten_rivals(times, fastest, statistics.costs_less, methods)
+    unbeaten = {methods[name] for name in (fastest, *rivals)}
+    standings: dict[str, Standing] = {}
+    for name in sorted(times, key=lambda name: (name != fastest, means[name])):
+        arm = methods[name]
+        ratio = means[name] / means[fastest]
+        standings.setdefault(arm, Standing(arm, name, ratio, name in missed, arm in unbeaten))
+    return list(standings.values())
+
+
+def _average_time(bounds: Floats) -> float:
+    """Return the geometric mean of both bounds over seeds. A missed target counts at the time limit."""
+    low = bounds[:, 0]
+    high = np.where(np.isinf(bounds[:, 1]), low, bounds[:, 1])
+    middles = np.where(low > 0, np.sqrt(low) * np.sqrt(high), high / 2)
+    return math.exp(np.log(middles).mean())
+
+
+def format_ratio(ratio: float, *, is_bound: bool) -> str:
+    """Format a ratio of times with two decimals. A lower bound is rounded down."""
+    if math.isinf(ratio):
+        return "diverged"
+    return f"≥ {math.floor(100 * ratio) / 100:.2f}" if is_bound else f"{ratio:.2f}"
+
+
+def describe_ranking(run: Run, goal: str) -> str:
+    """Return the verdict that ranks all arms of the map by their times to ``goal``, or "" without a map."""
+    entries = find_map_entries(run)
+    if not entries:
+        return ""
+    arms = dict.fromkeys(trial.arm for trial in select_trials(run, {}))
+    cells = [rank_cell(run, cell) for cell in list_cells(entries)]
+    ranked = [cell for cell in cells if not isinstance(cell, str) and len(cell) == len(arms)]
+    if not ranked:
+        return ""
+    standings = {arm: [each for cell in ranked for each in cell if each.arm == arm] for arm in arms}
+    means = {arm: math.exp(fmean(math.log(each.ratio) for each in standings[arm])) for arm in arms}
+    clauses = [
+        f"{arm} {format_ratio(means[arm], is_bound=any(each.is_bound for each in standings[arm]))}"
+        for arm in sorted(means, key=means.__getitem__)
+    ]
+    scope = "the" if len(ranked) == len(cells) else f"{len(ranked)} of the"
+    return (
+        f"Time to {goal}, relative to the fastest arm: {join_with_and(clauses)} (geometric means over "
+        f"{scope} {len(cells)} cells of the map). {_describe_wins(run, ranked)}"
+    )
+
+
+def _describe_wins(run: Run, cells: Sequence[Sequence[Standing]]) -> str:
+    if len({job.seed for job in run.jobs}) < statistics.MIN_SEEDS_FOR_CI:
+        return "A test of significance needs at least three seeds."
+    wins = Counter(first.arm for first, *others in cells if not any(each.is_unbeaten for each in others))
+    if not wins:
+        return "In no cell is one arm significantly faster than all others."
+    clauses = join_with_and([f"{arm} in {count}" for arm, count in wins.most_common()])
+    return f"The first arm to reach the target, with a significant lead, is {clauses} of these cells."

@@ -1,0 +1,460 @@
+"""Analyze a sweep: the result of each combination of values, and the best values for each arm.
+
+A *base arm* is an arm as written in the experiment file. The sweep expands it into one *variant* per
+combination of values. An *entry* is one item of ``[sweep]``, with one key or several comma-separated keys.
+
+The best values are those with the best final metric. If any job was stopped at the target, the jobs differ in
+length, so the best values are those with the shortest time to the target.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from decentral.errors import RunFailed
+from decentral.results.analysis.compare import FINAL, STOPPED, summarize_jobs
+from decentral.results.analysis.metrics import aggregate_by_round
+from decentral.results.analysis.quantities import (
+    DASH,
+    build_quantities,
+)
+from decentral.results.analysis.setting_words import format_setting
+from decentral.results.analysis.target_times import list_cut_off_arms
+from decentral.results.analysis.winners import find_winners
+from decentral.results.reading.read import read_run
+from decentral.results.reading.run_data import JOB, TUNING_FOLDER, Run
+from decentral.results.reading.scenarios import (
+    describe_unequal_grids,
+    group_arms,
+    is_scenario,
+    is_sweep,
+    map_base_arms,
+    read_swept_values,
+)
+
+MAX_PLOTTED_ARMS = 12
+"""The most arms whose curves are legible in one figure. Larger sweeps get only selected figures."""
+
+
+@dataclass(frozen=True, eq=False)
+class Trial:
+    """The results of one arm with one combination of swept values.
+
+    Attributes:
+        arm: the name of the arm in the experiment file.
+        name: the name that the sweep gave to this combination of the arm and the values.
+        values: the value of each setting in ``[sweep]``, or None if the setting does not apply to this arm.
+        scores: the final metric, averaged over the nodes, for each finished seed. It may be NaN.
+        times: for each finished seed, the time in seconds of the first evaluation that met the target, or
+            infinity if the target was not reached.
+        extra_metrics: more results for each finished seed, by their column names in the run's results. These
+            are the final ``node_std`` and ``consensus``, and the best evaluations ``node_avg_best`` and
+            ``avg_model_best``.
+        seeds: the configured number of seeds.
+        nan_reason: the reason for any NaN in ``scores``: ``"diverged"`` or ``"undefined"``.
+        below_times: the time of the evaluation before each of the ``times``, or None if these are exact.
+    """
+
+    arm: str
+    name: str
+    values: Mapping[str, Any]
+    scores: npt.NDArray[np.float64]
+    times: npt.NDArray[np.float64]
+    extra_metrics: Mapping[str, npt.NDArray[np.float64]]
+    seeds: int
+    nan_reason: str
+    below_times: npt.NDArray[np.float64] | None = None
+
+    @property
+    def time_bounds(self) -> npt.NDArray[np.float64]:
+        """The two times between which each finished seed reached the target, with shape (seeds, 2)."""
+        return np.column_stack([self.times if self.below_times is None else self.below_times, self.times])
+
+    @property
+    def mean(self) -> float:
+        """The final metric averaged over all seeds, or NaN if any seed has no final metric."""
+        return float(self.scores.mean()) if len(self.scores) == self.seeds else math.nan
+
+    @property
+    def mean_time_s(self) -> float:
+        """The mean of ``times``, by which trials are ordered, or NaN if any seed missed the target."""
+        known = len(self.times) == self.seeds and np.isfinite(self.times).all()
+        return float(self.times.mean()) if known else math.nan
+
+    @property
+    def scenario(self) -> dict[str, Any]:
+        """The swept settings that define the problem, such as the number of nodes, with their values.
+
+        Hyperparameters, such as the learning rate, are omitted. So are settings that do not apply to this
+        arm.
+        """
+        return {entry: value for entry, value in self._applicable_values.items() if is_scenario(entry)}
+
+    @property
+    def hyperparameters(self) -> dict[str, Any]:
+        """The swept settings that tune the training method, such as the learning rate, with their values.
+
+        Swept settings that define the problem, such as the number of nodes, are omitted. So are settings that
+        do not apply to this arm.
+        """
+        return {entry: value for entry, value in self._applicable_values.items() if not is_scenario(entry)}
+
+    @property
+    def _applicable_values(self) -> dict[str, Any]:
+        return {entry: value for entry, value in self.values.items() if value is not None}
+
+
+def find_sweep_run(run: Run) -> Run | None:
+    """Return the run that holds the results of the sweep, or None if nothing was swept.
+
+    This is either ``run`` itself or the earlier run that tuned the hyperparameters for ``run``.
+    """
+    return run if is_sweep(run.resolved) else find_tuning_run(run)
+
+
+def find_tuning_run(run: Run) -> Run | None:
+    """Return the earlier run that tuned the hyperparameters for ``run``, or None if there is none."""
+    if run.tuning is not None:
+        return run.tuning
+    if not run.sources and (run.folder / TUNING_FOLDER / "manifest.json").is_file():
+        return _read_tuning_run(run)
+    return None
+
+
+def is_tuned_per_scenario(run: Run) -> bool:
+    """Return whether ``run`` was tuned with ``tune.per_scenario``, so that it sweeps only the scenarios."""
+    tuning = find_tuning_run(run)
+    if tuning is None or not run.resolved["sweep"]:
+        return False
+    return has_hyperparameters(tuning) and not has_hyperparameters(run)
+
+
+@lru_cache(maxsize=1)
+def _read_tuning_run(run: Run) -> Run:
+    return read_run(run.folder / TUNING_FOLDER)
+
+
+@lru_cache(maxsize=2)  # a run and its tuning
+def list_trials(run: Run) -> tuple[Trial, ...]:
+    """Return the results of each arm with each combination of swept values, in the experiment's order."""
+    curves = aggregate_by_round(run)
+    groups = curves[curves["complete"]].groupby(JOB, observed=True)["avg_model"]
+    best_averages = groups.min() if run.metric.higher_is_better is False else groups.max()
+    table = summarize_jobs(run).merge(
+        best_averages.rename("avg_model_best").reset_index(), on=JOB, how="left"
+    )
+    pick_best = np.fmin if run.metric.higher_is_better is False else np.fmax
+    table["avg_model_best"] = pick_best(table["avg_model_best"], table["avg_model"])  # the final evaluation
+    result = []
+    for name, arm in map_base_arms(run.resolved).items():
+        if name not in run.arms:
+            continue
+        values = read_swept_values(run.resolved, name)
+        variant_jobs = table[table["arm"] == name]
+        ended = variant_jobs[variant_jobs["basis"].isin([FINAL, STOPPED])]
+        names = ("node_avg", "time_to_target", "node_std", "consensus", "node_avg_best", "avg_model_best")
+        seeds = {column: ended[column].to_numpy(dtype=np.float64) for column in names}
+        scores, times = seeds.pop("node_avg"), seeds.pop("time_to_target")
+        nan_reason = "diverged" if ended["nonfinite"].any() else "undefined"
+        below = ended["below_target_s"].to_numpy(dtype=np.float64)
+        result.append(Trial(arm, name, values, scores, times, seeds, len(variant_jobs), nan_reason, below))
+    return tuple(result)
+
+
+def list_tried_values(run: Run, arm: str | None, entry: str) -> list[Any]:
+    """Return the values of the swept setting ``entry`` that were tried, in the experiment file's order.
+
+    Only the values for ``arm`` are returned, or the values for all arms if ``arm`` is None.
+    """
+    tried = [trial.values[entry] for trial in list_trials(run) if arm in (None, trial.arm)]
+    return [value for value in run.resolved["sweep"][entry] if value in tried]
+
+
+def group_by_scenario(run: Run) -> dict[str, list[Trial]]:
+    """Group a sweep's results by scenario, which is a combination of swept values that define the problem.
+
+    The keys are descriptions such as ``nodes = 16``. If the sweep varies only hyperparameters, there is one
+    group with the key "". If a swept setting does not apply to an arm, the arm's results appear in the group
+    of every value of that setting.
+    """
+    trials = {trial.name: trial for trial in list_trials(run)}
+    return {
+        format_assignments(scenario): [trials[arm] for arm in arms]
+        for scenario, arms in group_arms(run.resolved, list(trials))
+    }
+
+
+def find_best_trials(run: Run, candidates: Sequence[Trial]) -> dict[str, Trial]:
+    """Return, for each arm, the combination of swept values in ``candidates`` with the best final metric.
+
+    If jobs were stopped at the target, the shortest time to the target decides instead. An arm is omitted if
+    none of its candidates has a result for all seeds.
+    """
+    sign = -1.0 if run.metric.higher_is_better is False else 1.0
+    by_time = bool(run.stopped_jobs)
+    if by_time and {trial.name for trial in candidates} & set(list_cut_off_arms(run)):
+        return {}
+    merits = {trial: -trial.mean_time_s if by_time else sign * trial.mean for trial in candidates}
+    best_by_arm: dict[str, Trial] = {}
+    for trial in candidates:
+        if not math.isnan(merits[trial]):
+            best_so_far = best_by_arm.setdefault(trial.arm, trial)
+            if merits[trial] > merits[best_so_far]:
+                best_by_arm[trial.arm] = trial
+    return best_by_arm
+
+
+def find_ties(run: Run, candidates: Sequence[Trial], best: Trial) -> list[Trial]:
+    """Return the other ``candidates`` of the same arm that reached the target as early as ``best``.
+
+    Times are known only at evaluations, so ties are common. The result is empty unless jobs were stopped at
+    the target, because the time then decides which values are best.
+    """
+    rivals = [trial for trial in candidates if trial.arm == best.arm and trial is not best]
+    return [
+        trial for trial in rivals if run.stopped_jobs and math.isclose(trial.mean_time_s, best.mean_time_s)
+    ]
+
+
+def has_hyperparameters(run: Run) -> bool:
+    """Return whether the sweep varies a hyperparameter, rather than only the problem (data, network, ...)."""
+    return not all(map(is_scenario, run.resolved["sweep"]))
+
+
+def find_significant_winner(run: Run, candidates: Sequence[Trial]) -> Trial | None:
+    """Return the one sweep result in ``candidates`` that is significantly better than its rivals.
+
+    Return None if no candidate wins with statistical significance. If jobs were stopped at the target, the
+    candidates are compared by their time to the target. Upper bounds are ignored.
+    """
+    winners = find_winners(run, [trial.name for trial in candidates])
+    name = winners.get("time_to_target" if run.stopped_jobs else "node_avg")
+    return next((trial for trial in candidates if trial.name == name), None)
+
+
+class Panel(NamedTuple):
+    """One panel of a sweep's figure, which shows the curves that share a combination of swept values.
+
+    Attributes:
+        title: the shared values, as text.
+        lines: maps the name of each arm that the sweep generated for this panel to its legend label. The
+            label is the name of the original arm, or a swept value.
+    """
+
+    title: str
+    lines: dict[str, str]
+
+
+def build_panels(run: Run) -> list[Panel]:
+    """Divide a sweep's curves into figure panels, or return [] if the run has no sweep.
+
+    Each combination of swept values gets one panel, with one line per arm. If the experiment has only one
+    arm, the lines show the values of the first swept setting instead. If a swept setting does not apply to an
+    arm, the arm appears in the panel of every value of that setting.
+    """
+    if find_sweep_run(run) is not run:
+        return []
+    arms = {name: arm for name, arm in map_base_arms(run.resolved).items() if name in run.arms}
+    has_one_arm = len({*arms.values()}) == 1
+    first_keys = [key.strip() for key in next(iter(run.resolved["sweep"])).split(",")]
+    swept_keys = {key.strip() for entry in run.resolved["sweep"] for key in entry.split(",")}
+
+    def select_values(name: str, *, for_panel: bool) -> dict[str, Any]:
+        """Return some of the swept values of the arm ``name``, by setting.
+
+        If ``for_panel`` is true, return the values that decide in which panel the arm is drawn. Otherwise,
+        return the values that distinguish the lines within a panel.
+        """
+        values = run.resolved["variants"][name]["values"]
+        return {
+            key: value
+            for key, value in values.items()
+            if key in swept_keys and for_panel != (has_one_arm and key in first_keys)
+        }
+
+    combinations = [select_values(name, for_panel=True) for name in arms]
+    result = []
+    for number, values in enumerate(combinations):
+        is_partial = any(values.items() < other.items() for other in combinations)
+        if not is_partial and values not in combinations[:number]:
+            matching = [
+                name for name in arms if select_values(name, for_panel=True).items() <= values.items()
+            ]
+            lines = {
+                name: _format_short_assignments(select_values(name, for_panel=False))
+                if has_one_arm
+                else arms[name]
+                for name in matching
+            }
+            result.append(Panel(_format_short_assignments(values), lines))
+    return result
+
+
+def _format_short_assignments(values: Mapping[str, Any]) -> str:
+    """Format values with only the last part of each key, as in ``stragglers = 30, straggler_factor = 5``."""
+    return ", ".join(f"{key.rpartition('.')[2]} = {format_setting(value)}" for key, value in values.items())
+
+
+class Selection(NamedTuple):
+    """The hyperparameters that a tuning run selected for each arm.
+
+    The tuning run tries several variants of each arm, one per combination of hyperparameters.
+
+    Attributes:
+        arms: maps each arm's name in the experiment file to the name of its best variant. If each scenario
+            is tuned separately, a description of the scenario follows the arm's name.
+        lines: the lines of text that describe the selection to the user.
+    """
+
+    arms: dict[str, str]
+    lines: list[str]
+
+
+def select_hyperparameters(run: Run, *, per_scenario: bool = False) -> Selection:
+    """Select the best hyperparameters of each arm in the tuning ``run``, overall or for each scenario.
+
+    Raises:
+        RunFailed: an arm diverged or has an undefined metric with every value that was tried.
+    """
+    groups = group_by_scenario(run) if per_scenario else {"": list(list_trials(run))}
+    quantity = build_quantities(run.metric)["node_avg"]
+    arms = {}
+    lines = []
+    for scenario, candidates in groups.items():
+        best_by_arm = choose_trials(run, candidates)
+        if failed := [trial for trial in candidates if trial.arm not in best_by_arm]:
+            raise RunFailed(_explain_failed_tuning(run, failed, scenario))
+        for arm, trial in best_by_arm.items():
+            arms[f"{arm} {scenario}".strip()] = trial.name
+            result = f"{quantity.title} {quantity.format_value(trial.mean)}"
+            if run.stopped_jobs:
+                result = f"target reached with {np.isfinite(trial.times).sum()} of {trial.seeds} seeds"
+            lines.append(
+                f"chosen on the validation split: {arm} with {format_assignments(trial.values)} ({result})"
+            )
+    if per_scenario:
+        lines = [
+            f"chosen on the validation split: hyperparameters for {len(groups)} scenarios (see the report)"
+        ]
+    return Selection(arms, lines + describe_unequal_grids(run.resolved) + describe_boundary_optima(run))
+
+
+def choose_trials(run: Run, candidates: Sequence[Trial]) -> dict[str, Trial]:
+    """Return the candidate that the tuning ``run`` chooses for each arm.
+
+    If the time to the target decides, an arm may miss the target with all its values. It then gets the values
+    that reach the target with the most seeds, and among these the values with the best final metric.
+    """
+    best_by_arm = find_best_trials(run, candidates)
+    if not run.stopped_jobs:
+        return best_by_arm
+    sign = -1.0 if run.metric.higher_is_better is False else 1.0
+    merits = {}
+    for trial in candidates:
+        missed = np.isinf(trial.times)
+        if len(missed) == trial.seeds and missed.any() and np.isfinite(trial.scores[missed]).all():
+            merits[trial] = (-missed.sum(), sign * trial.scores[missed].mean())
+    for trial in sorted(merits, key=merits.__getitem__, reverse=True):
+        best_by_arm.setdefault(trial.arm, trial)
+    return best_by_arm
+
+
+def _explain_failed_tuning(run: Run, failed: Sequence[Trial], scenario: str) -> str:
+    """Return the error message for the arms of the ``failed`` trials, none of which has a result."""
+    where = ", ".join(sorted({trial.arm for trial in failed})) + (f" with {scenario}" if scenario else "")
+    if all(trial.nan_reason == "undefined" for trial in failed):
+        return (
+            f"{where}: {run.metric.name} is undefined with every value that was tried, although the models "
+            "did not diverge; use another metric, or more validation samples (data.validation)"
+        )
+    return (
+        f"{where}: the models diverged with every value that was tried; sweep other values, such as a "
+        "smaller train.lr"
+    )
+
+
+def format_assignments(values: Mapping[str, Any]) -> str:
+    """Format the values of several sweep entries, as in ``train.lr = 0.1, nodes = 16``."""
+    return ", ".join(format_assignment(entry, value) for entry, value in values.items() if value is not None)
+
+
+def format_assignment(entry: str, value: Any) -> str:
+    """Format the value of one sweep entry, as in ``train.lr = 0.1``.
+
+    An entry with several keys gives a text such as ``stragglers = 30, straggler_factor = 5``.
+    """
+    keys = [key.strip() for key in entry.split(",")]
+    several = len(keys) > 1 and isinstance(value, list) and len(value) == len(keys)
+    return (
+        _format_short_assignments(dict(zip(keys, value, strict=True)))
+        if several
+        else f"{entry} = {format_setting(value)}"
+    )
+
+
+def describe_boundary_optima(run: Run) -> list[str]:
+    """Return a warning for each best hyperparameter value that lies at the edge of the swept range.
+
+    An even better value may lie outside the range.
+    """
+    warnings: dict[str, list[str]] = {}
+    groups = group_by_scenario(run)
+    for scenario, candidates in groups.items():
+        for arm, trial in find_best_trials(run, candidates).items():
+            if find_ties(run, candidates, trial):
+                continue
+            for entry, value in trial.hyperparameters.items():
+                tried = [other.values[entry] for other in candidates if other.arm == arm]
+                if not all(map(is_number, tried)) or len({*tried}) < 2 or min(tried) < value < max(tried):
+                    continue
+                if value in _list_limits(entry, run.settings.get(trial.name, {}), tried):
+                    continue
+                extreme, direction = ("largest", "larger") if value == max(tried) else ("smallest", "smaller")
+                message = (
+                    f"{arm} is best with the {extreme} {entry} that was tried, "
+                    f"{format_setting(value)}: add {direction} values to the sweep"
+                )
+                warnings.setdefault(message, []).append(scenario)
+    return [f"{_describe_scope(scenarios, len(groups))}{message}" for message, scenarios in warnings.items()]
+
+
+def _list_limits(entry: str, settings: Mapping[str, Any], tried: Sequence[float]) -> list[float]:
+    """Return the values of the swept key ``entry`` beyond which a sweep cannot go."""
+    if entry in ("topology.degree", "algorithm.recipients"):
+        return [1, settings["nodes"] - 1]
+    if entry == "algorithm.exchanges":
+        return [1, settings["train"]["local_steps"]]
+    if entry in ("fragments.count", "train.batch", "train.local_steps"):
+        return [1]
+    return [0] if min(tried) == 0 else []  # A momentum or a weight decay cannot be negative.
+
+
+def _describe_scope(scenarios: Sequence[str], total: int) -> str:
+    """Return the start of a report sentence that says in which scenarios of a sweep a finding holds.
+
+    A scenario is a combination of swept values that define the problem, such as ``nodes = 16``. ``scenarios``
+    lists those in which the finding holds, and ``total`` is the number of all scenarios. The result is a text
+    such as "With nodes = 16, " or "In 2 of 3 scenarios, ". It is "" if the finding holds in all scenarios.
+    """
+    if len(scenarios) == total:
+        return ""
+    if len(scenarios) == 1:
+        return f"With {scenarios[0]}, "
+    return f"In {len(scenarios)} of {total} scenarios, "
+
+
+def is_number(value: object) -> bool:
+    """Return whether ``value`` is an int or a float, but not a bool."""
+    return isinstance(value, int | float) and not isinstance(value, bool)
+
+
+def format_swept_value(value: Any) -> str:
+    """Format the value of a swept setting, or return a dash if the setting does not apply to the arm."""
+    return DASH if value is None else format_setting(value)

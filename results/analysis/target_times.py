@@ -1,0 +1,357 @@
+"""Compute how much time and traffic each job needs to reach the target.
+
+The time to the target is the first time at which an arm's mean over nodes is at least as good as the target,
+and it is infinite if that never happens. If the experiment sets no target, the target lies 90 % of the way
+from the initial metric to the best final metric of any arm. This rule does not depend on the speed of any
+arm.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+
+from decentral.results.analysis.metrics import Grid, _expected_node_counts, select_curve_rows
+from decentral.results.analysis.statistics import (
+    MIN_SEEDS_FOR_CI,
+    bound_ratios,
+    exceeds_one,
+    t_interval,
+)
+from decentral.results.reading.forward_fill import forward_fill
+from decentral.results.reading.run_data import JOB, NODE, Run
+from decentral.target import meets_target
+
+DEFAULT_TARGET_FRACTION = 0.9
+TIME_BOUNDS = ["below_s", "time_s"]
+TARGET_BOUNDS = {"time_to_target": TIME_BOUNDS, "bytes_to_target": ["below_bytes", "bytes"]}
+"""For each cost of reaching the target, the columns of ``traffic_to_target`` between which it lies."""
+
+
+@dataclass(frozen=True)
+class Target:
+    """A metric value that the mean over nodes should reach, and a sentence on how it was chosen."""
+
+    value: float
+    origin: str
+
+
+@lru_cache(maxsize=1)
+def find_target(run: Run) -> Target | None:
+    """Return the metric value that the arms should reach, which is used to measure their time to target.
+
+    If the experiment sets no target, the default lies 90 % of the way from the initial metric to the best
+    final metric of any arm, apart from ``run.upper_bounds``. An arm's final metric is the last point of each
+    node's learning curve, averaged over nodes and seeds. The default is rounded to three significant digits,
+    or to more if the improvement is small.
+
+    There is no default, and the result is None, in three cases: it is unknown whether higher values are
+    better, the initial model was not evaluated, or no arm improved.
+    """
+    if run.metric.higher_is_better is None:
+        return None
+    subset_note = _describe_evaluation_subset(run)
+    if run.target is not None:
+        origin = "by the user" if run.view else "in the experiment"
+        return Target(run.target, f"The target is set {origin}.{subset_note}")
+    rows = select_curve_rows(run.evaluations)
+    rows = rows[~rows["left_out"] & ~rows["arm"].isin(run.upper_bounds)]
+    initial = rows.loc[rows["time_s"] == 0, "score"].mean()
+    final_values = []
+    for arm in run.arms:
+        last = (
+            rows[rows["arm"] == arm].sort_values("time_s", kind="stable").drop_duplicates(NODE, keep="last")
+        )
+        if len(last) and last["score"].notna().all():
+            final_values.append(float(last["score"].mean()))
+    if not final_values or math.isnan(initial):
+        return None
+    best = max(final_values) if run.metric.higher_is_better else min(final_values)
+    exact = initial + DEFAULT_TARGET_FRACTION * (best - initial)
+    rounded = (float(f"{exact:.{digits}g}") for digits in range(3, 18))
+    value = next(candidate for candidate in rounded if abs(candidate - exact) <= 0.05 * abs(best - initial))
+    improved = best > initial if run.metric.higher_is_better else best < initial
+    if not improved:
+        return None
+    exception = " except centralized training" if run.upper_bounds else ""
+    rule = (
+        "The experiment sets no target, so the report places the target 90 % of the way from the initial "
+        f"value of node_avg to the best final value of any arm{exception} (mean over seeds)."
+    )
+    return Target(value, rule + subset_note)
+
+
+def find_evaluation_subset(run: Run) -> tuple[int, int] | None:
+    """Return the number of samples of the curves and of the whole split, or None if the curves use them all.
+
+    If the arms differ, the result describes the smallest subset.
+    """
+    rows = run.evaluations
+    subsets = rows[~rows["final"]].groupby(NODE, observed=True)["samples"].min()
+    splits = rows[rows["final"]].groupby(NODE, observed=True)["samples"].max()
+    sizes = pd.DataFrame({"subset": subsets, "split": splits}).query("subset < split").astype(int)
+    return min(zip(sizes["subset"], sizes["split"], strict=True), default=None)
+
+
+def _describe_evaluation_subset(run: Run) -> str:
+    """Return a note if the learning curves use fewer samples than the final evaluation, or else ""."""
+    if (sizes := find_evaluation_subset(run)) is None:
+        return ""
+    return (
+        f" The curves and the time to target are measured on {sizes[0]:,} of the {sizes[1]:,} samples. "
+        "The final evaluation uses all samples."
+    )
+
+
+@lru_cache(maxsize=1)
+def list_cut_off_arms(run: Run) -> tuple[str, ...]:
+    """Return the arms with a job that ``run.stop_at_target`` ended before it met the current target."""
+    if not run.stopped_jobs or (target := find_target(run)) is None:
+        return ()
+    times = find_crossings(run, target.value).set_index(JOB)["time_s"]
+    unknown = set(times.index[times.isna()])
+    return tuple(dict.fromkeys(job.arm for job in run.stopped_jobs if (job.arm, job.seed) in unknown))
+
+
+@lru_cache(maxsize=1)
+def time_to_target(run: Run, target: float) -> pd.DataFrame:
+    """Return the result of ``find_crossings`` for comparisons, without the times of cut-off arms.
+
+    The seeds of such an arm that have a known time are not a fair sample of its seeds.
+    """
+    times = find_crossings(run, target)
+    return times.assign(time_s=times["time_s"].mask(times["arm"].isin(list_cut_off_arms(run))))
+
+
+def find_crossings(run: Run, target: float) -> pd.DataFrame:
+    """Return, for each job, the two evaluation times between which the mean metric reached ``target``.
+
+    The mean over nodes is checked whenever any node is evaluated, using the latest evaluation of every node.
+
+    Returns:
+        One row per job that has evaluations, with arm, seed, ``below_s`` and ``time_s``, in seconds on the
+            run's clock. ``below_s`` is the last evaluation time before the target was met, or 0 if there is
+            none. ``time_s`` is the first time at which the target was met. It is infinite if the target was
+            never reached. It is NaN if the outcome is unknown, because the job did not run to its end or the
+            mean is sometimes undefined.
+
+    Raises:
+        ValueError: the direction of the metric is unknown.
+    """
+    if run.metric.higher_is_better is None:
+        raise ValueError(
+            f"{run.metric.name}: the time to target cannot be computed, because the logs do not contain "
+            "higher_is_better"
+        )
+    curves = trace_mean_curves(run)
+    rows = [(*job, *curve.find_crossing(target)) for job, curve in curves.items()]
+    types = {"arm": run.evaluations["arm"].dtype, "seed": np.int64, "below_s": float, "time_s": float}
+    return pd.DataFrame(rows, columns=list(types)).astype(types)
+
+
+@dataclass(frozen=True)
+class MeanCurve:
+    """The mean metric over the nodes of one job, at each time at which any node was evaluated.
+
+    Attributes:
+        previous_s: for each time, when the nodes that are evaluated then had last been evaluated. They may
+            have been this good at any time since.
+        is_conclusive: whether the job ran to its end with a defined metric.
+    """
+
+    times_s: Grid
+    previous_s: Grid
+    means: npt.NDArray[np.float64]
+    higher_is_better: bool
+    is_conclusive: bool
+
+    def find_crossing(self, target: float) -> tuple[float, float]:
+        """Return ``below_s`` and ``time_s`` as ``time_to_target`` describes them."""
+        met = meets_target(self.means, target, higher_is_better=self.higher_is_better)
+        if met.any():
+            return self.previous_s[met.argmax()], self.times_s[met.argmax()]
+        return self.times_s.max(initial=0.0), math.inf if self.is_conclusive else math.nan
+
+
+@lru_cache(maxsize=1)
+def trace_mean_curves(run: Run) -> dict[tuple[str, int], MeanCurve]:
+    """Return the curve of each job that has evaluations, by arm and seed."""
+    all_rows = select_curve_rows(run.evaluations)
+    jobs = all_rows.groupby(JOB, observed=True, sort=True)["undefined"].any().to_frame()
+    # Group all rows, because pandas cannot align the result of an empty selection with more than 127 arms.
+    marked = all_rows[JOB].assign(node=all_rows["node"].where(all_rows["left_out"]))
+    left_out = marked.groupby(JOB, observed=True, sort=True)["node"].nunique()
+    jobs["nodes"] = _expected_node_counts(run, jobs.reset_index()) - left_out
+    rows = all_rows[~all_rows["left_out"]]
+    rows = rows.sort_values([*JOB, "time_s", "node"], kind="stable", ignore_index=True)
+    rows["mean"] = _running_means(rows, rows[JOB].join(jobs, on=JOB)["nodes"])
+    rows["previous_s"] = rows.groupby(NODE, observed=True)["time_s"].shift(fill_value=0.0)
+    points = rows.groupby([*JOB, "time_s"], observed=True)[["previous_s", "mean"]].max().reset_index()
+    values = points[["time_s", "previous_s", "mean"]].to_numpy(dtype=np.float64)
+    positions: Any = points.groupby(JOB, observed=True).indices
+    ended = {(job.arm, job.seed) for job in run.jobs if job.complete and job.stopped_s is None}
+    curves = {}
+    for job, is_undefined in zip(jobs.index, jobs["undefined"], strict=True):
+        times_s, previous_s, means = values[positions.get(job, [])].T
+        is_conclusive = job in ended and not is_undefined
+        curves[job] = MeanCurve(times_s, previous_s, means, bool(run.metric.higher_is_better), is_conclusive)
+    return curves
+
+
+@lru_cache(maxsize=1)
+def traffic_to_target(run: Run, target: float) -> pd.DataFrame:
+    """Return, for each job, the mean payload bytes that a node sent until the metric reached ``target``.
+
+    The result is cached, so copy it before you modify it.
+
+    Returns:
+        The table of ``time_to_target`` with two more columns. ``below_bytes`` counts up to the last
+            evaluation before the target was met. ``bytes`` counts up to the first evaluation that met the
+            target. A node that was not evaluated at that time counts until the end of its current round.
+            ``bytes`` is infinite if the target was never reached, and NaN if the outcome is unknown.
+    """
+    times = time_to_target(run, target)
+    result = times.copy()
+    for name, time_column in (("below_bytes", "below_s"), ("bytes", "time_s")):
+        points = {(row["arm"], row["seed"]): np.array([row[time_column]]) for _, row in times.iterrows()}
+        rows = forward_fill(select_curve_rows(run.evaluations), NODE, points)
+        if name == "bytes":
+            rows = rows.assign(total_bytes=_bound_sent_bytes(run, rows))
+        means = rows.groupby(JOB, observed=True)["total_bytes"].mean().rename(name)
+        result = result.merge(means.reset_index(), on=JOB, how="left")
+    result["bytes"] = result["bytes"].where(
+        np.isfinite(times["time_s"].to_numpy()), times["time_s"].to_numpy()
+    )
+    return result
+
+
+def _bound_sent_bytes(run: Run, latest: pd.DataFrame) -> pd.Series[float]:
+    """Return an upper bound on the bytes that each node had sent at the time in the column ``point``.
+
+    ``latest`` has each node's latest evaluation at that time. If this evaluation is older, the node may have
+    sent more since. The bound is then the node's next logged counter, or its last one if it had finished.
+    """
+    names = [*NODE, "time_s", "total_bytes"]
+    logged = pd.concat([frame[names] for frame in (run.rounds, run.ends, latest) if len(frame)] or [latest])
+    logged = logged[names].merge(latest[[*NODE, "point"]], on=NODE)
+    following = logged[logged["time_s"] >= logged["point"]].groupby(NODE, observed=True)["total_bytes"].min()
+    bounds = following.combine_first(logged.groupby(NODE, observed=True)["total_bytes"].max())
+    outdated = latest["time_s"] < latest["point"]
+    return latest["total_bytes"].mask(outdated, latest[NODE].join(bounds, on=NODE)["total_bytes"])
+
+
+def _running_means(rows: pd.DataFrame, nodes: pd.Series[int]) -> pd.Series[float]:
+    """Return the mean metric over a job's nodes as it stands after each evaluation in ``rows``.
+
+    Each row is one evaluation of one node, and every node contributes its latest value to the mean. ``rows``
+    must be sorted by job and time. ``nodes`` gives the job's number of nodes for each row.
+
+    The mean is NaN while any node has no value. Among rows with the same time, it is NaN for all but the
+    last.
+    """
+    node_state = rows[NODE].assign(
+        sum=rows["score"].fillna(0.0), lost=rows["score"].isna().astype(int), seen=1
+    )
+    counts = ["sum", "lost", "seen"]
+    changes = node_state[counts] - node_state.groupby(NODE, observed=True)[counts].shift(fill_value=0)
+    totals = changes.groupby([rows[name] for name in JOB], observed=True).cumsum()
+    known = (totals["seen"] >= nodes) & (totals["lost"] == 0)
+    return (totals["sum"] / nodes).where(known & ~rows.duplicated([*JOB, "time_s"], keep="last"))
+
+
+def collect_bounds(times: pd.DataFrame, name: str = "time_to_target") -> dict[str, npt.NDArray[np.float64]]:
+    """Return each arm's bounds on one of the ``TARGET_BOUNDS``, for the seeds whose outcome is known."""
+    groups = times.groupby("arm", observed=True, sort=True)[TARGET_BOUNDS[name]]
+    return {str(arm): seeds.dropna().to_numpy(dtype=np.float64) for arm, seeds in groups}
+
+
+def bound_time_ratios(times: pd.DataFrame, arm: str, other: str) -> npt.NDArray[np.float64]:
+    """Return the bounds of ``compute_time_ratios`` for the seeds whose outcome is known for both arms."""
+    ratios = compute_time_ratios(times, arm, other).dropna(subset=["slower"])
+    return ratios[["least", "most"]].to_numpy(dtype=np.float64)
+
+
+def compute_time_ratios(times: pd.DataFrame, arm: str, other: str) -> pd.DataFrame:
+    """Return how many times longer ``arm`` took than the arm ``other`` to reach the target metric.
+
+    Returns:
+        A table with one row for each seed that both arms have, and three ratios:
+
+        * ``slower`` is the time of ``arm`` divided by the time of ``other``. Each time is that of the first
+          evaluation that met the target. The ratio is infinite if ``arm`` never reached the target, and NaN
+          if a job ended too early to tell.
+        * ``least`` and ``most`` are a lower and an upper bound on the true ratio, which is unknown because
+          the target is reached between two evaluations. ``other`` was first if ``least`` is at least 1.
+          ``arm`` was first if ``most`` is at most 1.
+    """
+    arm_times, other_times = (times[times["arm"] == name].set_index("seed") for name in (arm, other))
+    arm_times, other_times = arm_times.align(other_times, join="inner", axis=0)
+    slower = arm_times["time_s"] / other_times["time_s"].where(other_times["time_s"] > 0)
+    if arm == other:
+        return pd.DataFrame({"slower": slower, "least": slower, "most": slower})
+    least, most = bound_ratios(*(side[TIME_BOUNDS].to_numpy() for side in (arm_times, other_times))).T
+    return pd.DataFrame({"slower": slower, "least": least, "most": most})
+
+
+def count_slower_seeds(times: pd.DataFrame, arm: str, other: str) -> int | None:
+    """Return how strong the evidence is that ``arm`` reached the target metric later than the arm ``other``.
+
+    Returns:
+        One of three results:
+
+        * The special value 0 if ``arm`` is significantly slower (see ``statistics.costs_less``).
+        * Otherwise, the number of seeds that could be compared, if ``arm`` was slower with every one of them.
+          With ``MIN_SEEDS_FOR_CI`` or more seeds, this is never the result, because the test decides.
+        * None if the results do not show that ``arm`` was slower.
+    """
+    ratios = compute_time_ratios(times, arm, other)
+    ratios = ratios[ratios["slower"].notna() | (ratios["least"] >= 1) | (ratios["most"] <= 1)]
+    if len(ratios) >= MIN_SEEDS_FOR_CI:
+        return 0 if exceeds_one(ratios["least"].to_numpy(dtype=np.float64)) else None
+    return len(ratios) if len(ratios) and (ratios["least"] >= 1).all() else None
+
+
+def summarize_time_to_target(times: pd.DataFrame, unranked: Sequence[str] = ()) -> pd.DataFrame:
+    """Return each arm's mean time to reach the target metric, with one row per arm in experiment order.
+
+    ``times`` is the result of ``time_to_target``. If one seed never reaches the target, the arm's means are
+    infinite and have no confidence interval. A mean over only the other seeds would favor the arm.
+
+    Returns:
+        A table with these columns:
+
+        * arm, and ``n``, the number of seeds whose outcome is known.
+        * ``reached``, ``never`` and ``unfinished``: the number of seeds with each outcome.
+        * ``below_s`` and ``time_s``: the mean times of the evaluations just before and just after the target
+          was reached.
+        * ``slower``: the mean ratio of the arm's time to the fastest arm's time with the same seed. ``least``
+          and ``most`` are the means of its lower and upper bound (see ``compute_time_ratios``).
+        * ``<name>_ci``: the half-width of the 95 % confidence interval of each mean.
+        * ``fastest``: the name of the arm with the smallest mean time, or None if no arm reached the target
+          with every seed. It is never one of the ``unranked`` arms.
+    """
+    means = times[~times["arm"].isin(unranked)].groupby("arm", observed=True, sort=True)["time_s"].mean()
+    fastest = means.idxmin() if np.isfinite(means).any() else None
+    rows = []
+    for arm, group in times.groupby("arm", observed=True, sort=True):
+        known = group.dropna(subset=["time_s"])
+        never = int(np.isinf(known["time_s"]).sum())
+        counts = {"n": len(known), "reached": len(known) - never, "never": never}
+        row = {"arm": arm, **counts, "unfinished": len(group) - len(known), "fastest": fastest}
+        ratios = compute_time_ratios(times, str(arm), str(fastest)).dropna(subset=["slower"])
+        for name, values in (*known[["below_s", "time_s"]].items(), *ratios.items()):
+            row[str(name)], row[f"{name}_ci"] = t_interval(values.to_numpy(dtype=np.float64))
+        rows.append(row)
+    names = [
+        f"{name}{suffix}"
+        for name in ("below_s", "time_s", "slower", "least", "most")
+        for suffix in ("", "_ci")
+    ]
+    return pd.DataFrame(rows, columns=["arm", "n", "reached", "never", "unfinished", *names, "fastest"])

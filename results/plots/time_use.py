@@ -1,0 +1,102 @@
+"""Show why an arm is slow: how its nodes spent their time, and what happened to their messages."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pandas as pd
+from matplotlib.figure import Figure
+from matplotlib.patches import Patch
+
+from decentral.results.analysis import link_statistics, metrics
+from decentral.results.analysis.quantities import DASH
+from decentral.results.plots.style import add_patch_legend, assign_run_styles, new_figure
+from decentral.results.reading.run_data import DROPS, JOB, NODE, Job, Run
+
+MAX_ARMS = 60
+_COLORS = {"training": "#56B4E9", "waiting": "#E69F00", "offline": "#C8C8C8"}
+
+
+def divide_time(run: Run) -> pd.DataFrame:
+    """Return the fractions of time spent training, waiting and offline, indexed by arm and node speed."""
+    logged = run.rounds.groupby(NODE, observed=True).agg(
+        train_s=("train_s", "sum"),
+        last_train_s=("train_s", "last"),
+        logged_s=("time_s", "max"),
+        used=("aggregated", "max"),
+    )
+    nodes = metrics.select_last_counters(run).join(logged, on=NODE)
+    nodes = nodes.join(link_statistics.classify_uplinks(run).set_index(NODE)["rate_class"], on=NODE)
+    nodes = nodes.fillna({"train_s": 0.0, "logged_s": 0.0, "used": 0.0}).set_index("node")
+    jobs = dict(iter(nodes.groupby(JOB, observed=True)))
+    parts = [
+        _divide_job_time(run, job, jobs[key]) for job in run.jobs if (key := (job.arm, job.seed)) in jobs
+    ]
+    seconds = pd.concat(parts).groupby(["arm", "is_slow"]).sum()
+    return seconds.div(seconds.sum(axis=1), axis=0).dropna()
+
+
+def _divide_job_time(run: Run, job: Job, nodes: pd.DataFrame) -> pd.DataFrame:
+    """Return the seconds that each of the ``nodes`` of ``job`` spent training, waiting and offline."""
+    away = run.away[(run.away["arm"] == job.arm) & (run.away["seed"] == job.seed)]
+
+    def sum_offline(until_s: pd.Series) -> pd.Series:
+        lengths_s = away["until_s"].fillna(math.inf).clip(upper=away["node"].map(until_s)) - away["from_s"]
+        return lengths_s.clip(lower=0).groupby(away["node"]).sum().reindex(nodes.index, fill_value=0.0)
+
+    compute_s = pd.Series(run.network.headers.get((job.arm, job.seed), {}).get("compute_s"), dtype=float)
+    is_slow = compute_s.reindex(nodes.index) >= link_statistics.find_bandwidth_threshold(np.unique(compute_s))
+    is_slow = (is_slow | (nodes["rate_class"] == link_statistics.SLOW)) & (
+        job.arm not in run.centralized_arms
+    )
+    # The logs lack a node's unfinished last round, which lasts until the job ends and may be very long.
+    limit_s = job.stopped_s or run.settings.get(job.arm, {}).get("run", {}).get("time_limit_s") or math.inf
+    end_s = min(nodes["time_s"].max(), limit_s) if job.complete else 0.0
+    is_done = (nodes["round"] == job.asked_rounds) & (nodes["last_train_s"] > 0) & (not job.evaluates_server)
+    total_s = nodes["logged_s"].where(is_done, nodes["logged_s"].clip(lower=end_s))
+    offline_s = sum_offline(total_s)
+    unlogged_s = total_s - offline_s - (nodes["logged_s"] - sum_offline(nodes["logged_s"]))
+    if job.evaluates_server:  # A client trains only after it has received a model.
+        unlogged_s = unlogged_s.where(nodes["aggregated"] > nodes["used"], 0.0)
+    train_s = nodes["train_s"] + unlogged_s.clip(upper=nodes["last_train_s"].fillna(compute_s).fillna(0.0))
+    seconds = {"training": train_s, "waiting": total_s - train_s - offline_s, "offline": offline_s}
+    table = pd.DataFrame(seconds).clip(lower=0).assign(arm=job.arm, is_slow=is_slow)
+    return table[~table.index.isin(job.lost)]
+
+
+def plot_time_use(run: Run) -> Figure | None:
+    """Plot the result of ``divide_time`` as bars, with each arm's staleness and dropped messages."""
+    if run.rounds.empty or (fractions := divide_time(run)).empty:
+        return None
+    staleness = link_statistics.summarize_staleness(run).groupby("arm", observed=True)["mean"].mean()
+    links = link_statistics.average_link_counters(run).set_index("arm")
+    settled = links["made"] - links["dropped_end"] - links["in_flight"]  # The rest were under way at the end.
+    drops = links[[name for name in DROPS if name != "dropped_end"]].sum(axis=1)
+    dropped = 100 * drops / settled.replace(0, np.nan)
+    styles = assign_run_styles(run)
+    arms = [arm for arm in run.arms if arm in fractions.index][:: math.ceil(len(run.arms) / MAX_ARMS)]
+    figure, (axes,) = new_figure(height=1.1 + 0.2 * (len(arms) + len(fractions.loc[arms])))
+    names: list[str] = []  # Each arm has a row for its name, followed by its bars.
+    for arm in arms:
+        axes.text(0, len(names) + 0.1, styles[arm].label, va="center", fontsize=8.5)
+        rows = 100 * fractions.loc[[arm]].droplevel("arm")
+        for x, value in ((113, staleness.get(arm, math.nan)), (137, dropped.get(arm, math.nan))):
+            text = DASH if math.isnan(value) else f"{value:.1f}"
+            axes.text(x, len(names) + (1 + len(rows)) / 2, text, ha="center", va="center", fontsize=8.5)
+        names.append("")
+        for is_slow, row in rows.iterrows():
+            bars = axes.barh(len(names), row, 0.85, row.cumsum() - row, color=list(_COLORS.values()))
+            axes.bar_label(bars, [f"{x:.0f}" if x >= 4 else "" for x in row], label_type="center", fontsize=8)
+            names.append(("fast", "slow")[bool(is_slow)] if rows.index.any() else "all")
+    for x, heading in ((113, "staleness\n(rounds)"), (137, "dropped\nmessages (%)")):
+        axes.text(x, 0.3, heading, ha="center", va="bottom", fontsize=8)
+    axes.set_yticks(range(len(names)), [name and f"{name} nodes" for name in names])
+    axes.set(xlim=(0, 150), xticks=range(0, 101, 25), ylim=(len(names) - 0.4, -0.6))
+    axes.set_xlabel("fraction of the nodes' time (%)", x=1 / 3)
+    axes.tick_params(axis="y", length=0)
+    axes.grid(visible=False)
+    axes.spines["left"].set_visible(False)
+    axes.spines["bottom"].set_bounds(0, 100)
+    add_patch_legend(figure, [Patch(facecolor=color, label=name) for name, color in _COLORS.items()])
+    return figure

@@ -1,0 +1,496 @@
+"""Write the sentences that summarize a run: which arm reached the target first, and by how much."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import TypeAlias
+
+import numpy as np
+import pandas as pd
+
+from decentral.errors import join_with_and
+from decentral.notes import Note
+from decentral.results.analysis.assumptions import describe_network_assumptions
+from decentral.results.analysis.compare import compare_arms, drop_upper_bounds, find_fastest_arm
+from decentral.results.analysis.fairness import list_warnings
+from decentral.results.analysis.local_evaluation import describe_local_evaluation
+from decentral.results.analysis.metrics import select_curve_rows
+from decentral.results.analysis.own_evaluation import describe_own_evaluation
+from decentral.results.analysis.privacy_accountant import summarize_guarantees
+from decentral.results.analysis.quantities import DASH, MB, SECONDS, Quantity, format_metric_value
+from decentral.results.analysis.rankings import describe_ranking
+from decentral.results.analysis.servers import describe_outdated_clients, describe_server_model
+from decentral.results.analysis.statistics import MIN_SEEDS_FOR_CI, Floats
+from decentral.results.analysis.sweeps import (
+    Trial,
+    find_best_trials,
+    find_significant_winner,
+    find_sweep_run,
+    find_ties,
+    format_assignments,
+    group_by_scenario,
+    has_hyperparameters,
+)
+from decentral.results.analysis.target_levels import collect_level_times, find_later_leader
+from decentral.results.analysis.target_times import (
+    Target,
+    collect_bounds,
+    count_slower_seeds,
+    find_target,
+    list_cut_off_arms,
+    summarize_time_to_target,
+    time_to_target,
+    traffic_to_target,
+)
+from decentral.results.analysis.winners import (
+    MORE_SEEDS,
+    advise_on_costs,
+    collect_costs,
+    count_diverged_seeds,
+    find_winners,
+    format_advice,
+    is_trustworthy,
+)
+from decentral.results.reading.run_data import DAMAGED, NODE, Run
+from decentral.results.reporting.sweep_tables import build_sweep_table
+from decentral.results.reporting.tables import build_terminal_table, describe_stopped_jobs, format_time_ratios
+
+MAX_LISTED_SCENARIOS = 3
+"""The most scenarios that the headline describes one by one."""
+_MAX_LISTED_ARMS = 4
+
+TerminalSummary: TypeAlias = tuple[Sequence[str], Sequence[Sequence[str]], str]
+"""A summary for the terminal: the headings and rows of a table, and the text below the table."""
+
+
+def summarize_for_terminal(run: Run) -> TerminalSummary:
+    """Return the terminal's summary of a run: a table of the arms or the sweep, and a short conclusion."""
+    sweep_run = find_sweep_run(run)
+    sentences = [build_headline(run), explain_headline(run), describe_lack_of_learning(run)]
+    if sweep_run is not run:
+        headings, rows = build_terminal_table(run)
+        if sweep_run is not None:
+            sentences.append(_describe_sweep(sweep_run))
+    else:
+        sweep_table = build_sweep_table(run)
+        headings = list(sweep_table.headings)
+        rows = [[cell.text + " *" * (cell.look == "best") for cell in row] for row in sweep_table.rows]
+        shown = "time to the target in seconds" if run.stopped_jobs else f"final {run.metric.title}"
+        sentences.append(f"The table shows the {shown}.")
+    sentences += [describe_local_evaluation(run), describe_server_model(run), *describe_outdated_clients(run)]
+    sentences.append(describe_own_evaluation(run))
+    star_meaning = (
+        "best result of its arm"
+        if sweep_run is run and has_hyperparameters(run)
+        else "significantly better than every other arm"
+    )
+    legend = f"* {star_meaning}\n" if any(cell.endswith(" *") for row in rows for cell in row[1:]) else ""
+    damaged = [
+        f"{job.arm} seed {job.seed} is damaged: {job.cause}." for job in run.jobs if job.state == DAMAGED
+    ]
+    sentences += [describe_stopped_jobs(run), summarize_guarantees(run), *damaged[:3]]
+    warnings = [str(Note.warning(text)) for text in list_warnings(run)]
+    lines = [" ".join(filter(None, sentences)), describe_network_assumptions(run), *warnings]
+    return headings, rows, legend + "\n".join(filter(None, lines))
+
+
+def build_headline(run: Run) -> str:
+    """Return the report's headline: which arm reached the target metric first, when, and by what margin.
+
+    With three or more seeds, an arm is called the first only if it is the significant winner. With fewer
+    seeds, the headline says on how many seeds it rests. For a sweep, it ranks the arms of the map, or
+    names the best swept values.
+    """
+    if not is_trustworthy(run):
+        return "These arms cannot be compared: the emulation did not keep up with wall-clock time."
+    if run.settings and all(arm.get("train", {}).get("mode") == "none" for arm in run.settings.values()):
+        return "No model was trained: this run measures only the network."
+    if select_curve_rows(run.evaluations).empty:
+        return "No model was evaluated."
+    if run.metric.higher_is_better is None:
+        return (
+            f"The arms cannot be ranked, because it is unknown whether a higher {run.metric.title} is better."
+        )
+    target = find_target(run)
+    if target and (arms := [arm for arm in list_cut_off_arms(run) if arm not in run.upper_bounds]):
+        names = join_with_and(arms) if len(arms) <= _MAX_LISTED_ARMS else f"{len(arms)} arms"
+        sentence = (
+            f"The time to {_describe_goal(run, target.value)} is unknown for {names}, because "
+            "run.stop_at_target ended jobs before they reached it."
+        )
+    elif find_sweep_run(run) is run:
+        sentence = _describe_ranking(run) or _describe_sweep(run)
+    elif target:
+        sentence = _describe_time_to_target(run, target)
+    else:
+        sentence = "No arm improved on its initial model."
+    if run.upper_bounds:
+        sentence += " Centralized training is an upper bound, so it is left out of this comparison."
+    return sentence if run.complete else f"So far: {sentence}"
+
+
+def explain_headline(run: Run) -> str:
+    """Return the sentences that follow the headline: advice, the traffic and contrary results."""
+    is_unknown = set(list_cut_off_arms(run)) - set(run.upper_bounds)
+    if not is_trustworthy(run) or run.metric.higher_is_better is None or is_unknown:
+        return ""
+    if find_sweep_run(run) is run:
+        sentences = [describe_final_results(run), _describe_sweep_uncertainty(run)]
+        if _describe_ranking(run) and (has_hyperparameters(run) or not run.stopped_jobs):
+            sentences.insert(0, _describe_sweep(run))
+    else:
+        sentences = [
+            _describe_uncertainty(run),
+            describe_traffic(run),
+            describe_final_results(run),
+            _describe_harder_targets(run),
+        ]
+    return " ".join(filter(None, sentences))
+
+
+def _describe_uncertainty(run: Run) -> str:
+    """Return what would help if the times to the target have no significant winner, or else ""."""
+    costs = collect_costs(run, run.arms)
+    if not all(bounds[:, 1].all() for bounds in costs.values()):  # The initial models meet the target.
+        return ""
+    advice = advise_on_costs([costs])
+    if advice and _count_seeds(run) < MIN_SEEDS_FOR_CI:
+        return f"A test of significance needs at least three seeds. {advice}"
+    return advice
+
+
+def _count_seeds(run: Run) -> int:
+    return len({job.seed for job in run.jobs})
+
+
+def describe_traffic(run: Run) -> str:
+    """Return the sentences on how much data the arms sent until they reached the target metric.
+
+    They give the traffic of the arm that was first, and name the arm that needed significantly less traffic
+    than all others. The result is "" if there is neither, or if nothing was sent.
+    """
+    target = find_target(run)
+    if target is None or find_sweep_run(run) is run:
+        return ""
+    traffic = collect_bounds(traffic_to_target(run, target.value), "bytes_to_target")
+    first = _find_first_arm(run, target)
+    cheapest = find_winners(run, run.arms).get("bytes_to_target")
+    sentences = []
+    if first is not None and first != cheapest and traffic[first].any():
+        sentences.append(f"{first} sent {_format_cost(traffic, first, MB)} MB per node until the target.")
+    if cheapest is not None and not traffic[cheapest].any():
+        sentences.append(f"{cheapest} reached the target without sending anything.")
+    elif cheapest is not None:
+        amount = _format_cost(traffic, cheapest, MB)
+        sentences.append(f"{cheapest} needed the least traffic, {amount} MB per node.")
+    elif sentences and _count_seeds(run) >= MIN_SEEDS_FOR_CI:
+        sentences.append("No arm needed significantly less traffic than all the others.")
+    return " ".join(sentences)
+
+
+def _describe_harder_targets(run: Run) -> str:
+    """Return a caveat if another arm than the fastest one leads at a harder target, or else "".
+
+    Curves of equal arms cross by chance. The caveat therefore appears only if the headline calls an arm the
+    first, or if the other arm has the best final result with statistical significance.
+    """
+    target = find_target(run)
+    if target is None or not run.complete or (fastest := find_fastest_arm(run, target.value)) is None:
+        return ""
+    sign = 1 if run.metric.higher_is_better else -1
+    harder = {
+        level: {arm: bounds for arm, bounds in times.items() if arm not in run.upper_bounds}
+        for level, times in collect_level_times(run).items()
+        if sign * level > sign * target.value
+    }
+    if run.stopped_jobs or (found := find_later_leader(harder, fastest)) is None:
+        return ""
+    arm, level = found
+    if _find_first_arm(run, target) is None and find_winners(run, run.arms).get("node_avg") != arm:
+        return ""
+    return (
+        f"The order depends on the target: {arm} leads at {_describe_goal(run, level)} (not tested for "
+        "significance)."
+    )
+
+
+def describe_final_results(run: Run) -> str:
+    """Return a caveat about the arm that reached the target metric first, or "" if there is none.
+
+    The caveat says that this arm's final metric is worse than the target, or that another arm ends up better.
+    An example is "However, B has the best final result (...)."
+
+    For a sweep, the result instead compares the arms, each with its best hyperparameters.
+    """
+    if not run.complete or run.metric.higher_is_better is None or len(run.arms) < 2:
+        return ""
+    if find_sweep_run(run) is run:
+        return _compare_best_trials(run)
+    table, target = compare_arms(run).set_index("arm", drop=False), find_target(run)
+    if target is None or (fastest := find_fastest_arm(run, target.value)) is None:
+        return ""
+    final_metrics, sign = table["node_avg"], 1 if run.metric.higher_is_better else -1
+    clauses = []
+    if sign * final_metrics[fastest] < sign * target.value:
+        clauses.append(
+            f"the final result of {fastest} ({_format_rounded_metric(run, final_metrics[fastest])}) is worse "
+            "than the target"
+        )
+    if (winner := find_winners(run, run.arms).get("node_avg", fastest)) != fastest:
+        clauses.append(
+            f"{winner} has the best final result ({_format_rounded_metric(run, final_metrics[winner])})"
+        )
+    return f"However, {', and '.join(clauses)}." if clauses else ""
+
+
+def _compare_best_trials(run: Run) -> str:
+    """Return a sentence that says whether one arm beats the others if each has its best hyperparameters."""
+    groups = group_by_scenario(run)
+    if len(groups) != 1 or not has_hyperparameters(run):
+        return ""
+    (trials,) = groups.values()
+    arms = {trial.arm for trial in trials if trial.name not in run.upper_bounds}
+    if len(arms) < 2 or _count_seeds(run) < MIN_SEEDS_FOR_CI or not find_best_trials(run, trials):
+        return ""
+    winner = find_significant_winner(run, trials)
+    if winner is None:
+        return "With these values, no arm is significantly better than all the others."
+    bias = " Its hyperparameters were selected on the same results, so use [tune] for an unbiased comparison."
+    return (
+        f"With these values, {winner.arm} is significantly better than all the "
+        f"others.{bias if winner.hyperparameters else ''}"
+    )
+
+
+def _describe_sweep_uncertainty(run: Run) -> str:
+    """Return which of a sweep's best values may be due to chance, and what would decide open comparisons."""
+    if not run.complete:
+        return ""
+    undecided = []
+    uncertain_arms = []
+    for trials in group_by_scenario(run).values():
+        ranked = [trial for trial in trials if trial.name not in run.upper_bounds]
+        best_trials = find_best_trials(run, ranked)
+        if len(best_trials) > 1 and find_significant_winner(run, ranked) is None:
+            undecided.append(ranked)
+        for arm in best_trials:
+            variants = [trial for trial in ranked if trial.arm == arm]
+            if len(variants) > 1 and find_significant_winner(run, variants) is None:
+                undecided.append(variants)
+                uncertain_arms.append(arm)
+    if not undecided:
+        return ""
+    advice = format_advice([MORE_SEEDS])
+    if run.stopped_jobs:
+        advice = advise_on_costs(collect_costs(run, [trial.name for trial in each]) for each in undecided)
+    if not uncertain_arms:
+        return advice
+    names = join_with_and(list(dict.fromkeys(uncertain_arms)))
+    return f"For {names}, the best values are not significantly better than all other values. {advice}"
+
+
+def _format_rounded_metric(run: Run, value: float) -> str:
+    return format_metric_value(run, float(_format_number(value)))
+
+
+MIN_HEADROOM_GAIN, MIN_RELATIVE_GAIN = 0.05, 0.02
+"""The fractions below which an improvement is negligible.
+
+The first applies to a percentage metric and is relative to the largest possible improvement. The second
+applies to other metrics and to the loss, and is relative to the initial value.
+"""
+
+
+def describe_lack_of_learning(run: Run) -> str:
+    """Return a warning if no arm noticeably improved its metric or loss, or else ""."""
+    higher_is_better, rows = run.metric.higher_is_better, select_curve_rows(run.evaluations)
+    trained = any(arm.get("train", {}).get("mode") != "none" for arm in run.settings.values())
+    if higher_is_better is None or rows.empty or not run.complete or not trained or run.stopped_jobs:
+        return ""
+    by_node = rows.sort_values("time_s", kind="stable").groupby(NODE, observed=True)
+    first, last = (
+        end.groupby("arm", observed=True)[["score", "test_loss"]].mean()
+        for end in (by_node.head(1), by_node.tail(1))
+    )
+    gain = (last["score"] - first["score"]) * (1 if higher_is_better else -1)
+    threshold = MIN_RELATIVE_GAIN * first["score"].abs()
+    if run.metric.percent:  # A pretrained model may have little room left to improve.
+        threshold = MIN_HEADROOM_GAIN * (1 - first["score"] if higher_is_better else first["score"])
+    loss_improved = first["test_loss"] - last["test_loss"] > MIN_RELATIVE_GAIN * first["test_loss"].abs()
+    if gain.isna().all() or (gain > threshold).any() or loss_improved.any():
+        return ""
+    arm = str(gain.idxmax())
+    initial, final = (_format_rounded_metric(run, end["score"][arm]) for end in (first, last))
+    return (
+        f"No arm learned much: in the best arm, {run.metric.title} went from {initial} to {final}. Try "
+        "another train.lr or a longer run."
+    )
+
+
+def _describe_ranking(run: Run) -> str:
+    target = find_target(run)
+    return "" if target is None else describe_ranking(run, _describe_goal(run, target.value))
+
+
+def _describe_sweep(run: Run) -> str:
+    """Return a sentence that names a sweep's best hyperparameters, such as the best learning rate.
+
+    If the sweep also varies the conditions, such as the bandwidth, the best values are found for each
+    condition. If the sweep varies no hyperparameters, the sentence names the best arm instead.
+    """
+    groups = group_by_scenario(run)
+    if not any(find_best_trials(run, candidates) for candidates in groups.values()):
+        outcome = "reached the target with" if run.stopped_jobs else "has a final result for"
+        return f"No combination of values {outcome} all seeds."
+    counts = [sum(trial.name not in run.upper_bounds for trial in trials) for trials in groups.values()]
+    if not has_hyperparameters(run) and max(counts) == 1:
+        return f"One arm was run in {len(groups)} scenarios. The table shows its results."
+    tied_arms = {
+        arm: None
+        for candidates in groups.values()
+        for arm, trial in find_best_trials(run, candidates).items()
+        if find_ties(run, candidates, trial)
+    }
+    if tied_arms:
+        return (
+            f"For {join_with_and(list(tied_arms))}, several values are equally fast to the target, and "
+            "the table marks them all."
+        )
+    clauses = {
+        scenario: _describe_hyperparameters(find_best_trials(run, candidates))
+        if has_hyperparameters(run)
+        else _describe_winner(find_significant_winner(run, candidates))
+        for scenario, candidates in groups.items()
+    }
+    best = "Fastest to the target" if run.stopped_jobs else f"Best final {run.metric.title}"
+    if len({*clauses.values()}) == 1:
+        scope = f" in each of the {len(groups)} scenarios" if len(groups) > 1 else ""
+        return f"{best} in the sweep{scope}{next(iter(clauses.values()))}."
+    if len(groups) > MAX_LISTED_SCENARIOS:
+        return _summarize_scenarios(run, list(groups.values()))
+    return " ".join(f"{best} with {scenario}{clause}." for scenario, clause in clauses.items())
+
+
+def _summarize_scenarios(run: Run, groups: Sequence[Sequence[Trial]]) -> str:
+    """Return the headline for many scenarios with different results, which counts the wins of each arm."""
+    if has_hyperparameters(run):
+        choice = "The fastest choice" if run.stopped_jobs else "The choice with the best final result"
+        return f"{choice} differs between the {len(groups)} scenarios. The table marks it for each scenario."
+    winners = [find_significant_winner(run, trials) for trials in groups]
+    wins = Counter(winner.arm for winner in winners if winner is not None)
+    clauses = join_with_and([f"{arm} in {count}" for arm, count in wins.most_common()])
+    best = "The first arm to reach the target" if run.stopped_jobs else "The arm with the best final result"
+    sentence = f"{best} is {clauses} of the {len(groups)} scenarios."
+    if undecided := len(groups) - wins.total():
+        sentence += f" No arm is significantly better than the others in the remaining {undecided}."
+    return sentence
+
+
+def _describe_hyperparameters(trials: Mapping[str, Trial]) -> str:
+    """Return the clause that lists the best hyperparameters, such as ``, for every arm: train.lr = 0.1``."""
+    text_by_arm = {arm: format_assignments(trial.hyperparameters) for arm, trial in trials.items()}
+    if len(text_by_arm) > 1 and len({*text_by_arm.values()}) == 1:
+        return f", for every arm: {next(iter(text_by_arm.values()))}"
+    return ": " + (
+        "; ".join(f"{arm} with {values}" for arm, values in text_by_arm.items() if values) or "none"
+    )
+
+
+def _describe_winner(trial: Trial | None) -> str:
+    return ": no arm is significantly better than the others" if trial is None else f": {trial.arm}"
+
+
+def _describe_time_to_target(run: Run, target: Target) -> str:
+    """Return the headline that compares the arms by their time to ``target``."""
+    times = drop_upper_bounds(run, time_to_target(run, target.value))
+    table = summarize_time_to_target(times).set_index("arm", drop=False)
+    goal = _describe_goal(run, target.value)
+    if (times["time_s"] == 0).any():
+        return f"The initial models already reach {goal}. Set a target that requires training."
+    if not table["reached"].any():
+        subject = f"{table.index[0]} did not reach" if len(table) == 1 else "No arm reached"
+        return f"{subject} {goal} within {_format_number(times['below_s'].min())} s."
+    if (fastest := find_fastest_arm(run, target.value)) is None:
+        clauses = [
+            f"{arm} with {row['reached']} of {row['n']} seeds"
+            for arm, row in table.iterrows()
+            if row["reached"]
+        ]
+        return f"No arm reached {goal} with every seed. It was reached by {join_with_and(clauses)}."
+    return _describe_fastest_arm(run, target, fastest)
+
+
+def _describe_goal(run: Run, level: float) -> str:
+    """Return a value of the metric with the metric's name, such as ``70 % accuracy`` or ``RMSE 0.9``."""
+    value = format_metric_value(run, level)
+    return f"{value} {run.metric.title}" if run.metric.percent else f"{run.metric.title} {value}"
+
+
+def _find_first_arm(run: Run, target: Target) -> str | None:
+    """Return the arm that the headline calls the first to reach the target, or None.
+
+    With too few seeds for a test, this is the arm that was first with every seed.
+    """
+    if _count_seeds(run) >= MIN_SEEDS_FOR_CI:
+        return find_winners(run, run.arms).get("time_to_target")
+    fastest = find_fastest_arm(run, target.value)
+    others = collect_costs(run, run.arms).keys() - {fastest}
+    if fastest is None or not others:
+        return None
+    times = time_to_target(run, target.value)
+    return fastest if all(count_slower_seeds(times, arm, fastest) for arm in others) else None
+
+
+def _describe_fastest_arm(run: Run, target: Target, fastest: str) -> str:
+    """Return the headline for a run in which the arm ``fastest`` has the shortest mean time to the target."""
+    times = time_to_target(run, target.value)
+    bounds = collect_bounds(times)
+    reached = f"{fastest} reached {_describe_goal(run, target.value)}"
+    duration = f"after {_format_cost(bounds, fastest, SECONDS)} s".replace("after up to", "within")
+    others = [arm for arm in bounds if arm not in (fastest, *run.upper_bounds) and len(bounds[arm])]
+    if not others:
+        return f"{reached} {duration}."
+    others.sort(key=lambda arm: (np.isinf(bounds[arm]).sum(), bounds[arm][:, 1].mean()))
+    if _find_first_arm(run, target) is not None:
+        support = {1: "With a single seed, ", 2: "With both seeds, "}.get(_count_seeds(run), "")
+        subject = f"the next arm, {others[0]}," if others[1:] else others[0]
+        comparison = _describe_rival(run, times, others[0], fastest)
+        return f"{support}{reached} first, {duration}; {subject} {comparison}."
+    rival = next((arm for arm in others if count_slower_seeds(times, arm, fastest) is None), others[0])
+    facts = f"{reached} {duration}, and {rival} {_describe_rival(run, times, rival, fastest)}."
+    if not collect_costs(run, run.arms):
+        return f"{facts} The times are not ranked, because the results of some jobs are missing."
+    if _count_seeds(run) < MIN_SEEDS_FOR_CI:
+        return f"{facts} The results do not show which arm is faster."
+    return f"{facts} The difference is not significant."
+
+
+def _describe_rival(run: Run, times: pd.DataFrame, rival: str, fastest: str) -> str:
+    """Return the predicate that says how the time of ``rival`` compares with the time of ``fastest``."""
+    bounds = collect_bounds(times)
+    missed = np.isinf(bounds[rival][:, 1])
+    if missed.any() and (diverged := count_diverged_seeds(run, rival)):
+        return "diverged" if diverged == len(missed) else f"diverged with {diverged} of {len(missed)} seeds"
+    if missed.all():
+        return f"did not reach it within {_format_number(bounds[rival].min())} s"
+    if missed.any():
+        return f"missed it with {missed.sum()} of {len(missed)} seeds"
+    ratio = format_time_ratios(times, fastest)[rival]
+    if ratio == DASH or not (bounds[fastest].all() and bounds[rival].all()):  # The ratio is unbounded.
+        return f"needed {_format_cost(bounds, rival, SECONDS)} s"
+    mean, _, interval = ratio.partition(" (")
+    return f"needed {mean} times as long" + (f" (95 % confidence interval: {interval}" if interval else "")
+
+
+def _format_cost(bounds: Mapping[str, Floats], arm: str, unit: Quantity) -> str:
+    """Format the cost of ``arm`` as the tables do, but join the bounds of two seeds into one range."""
+    rows = dict(bounds)
+    if len(rows[arm]) < MIN_SEEDS_FOR_CI:
+        rows[arm] = np.array([[rows[arm].min(), rows[arm].max()]])
+    return unit.format_column(rows.values())[list(rows).index(arm)]
+
+
+def _format_number(value: float) -> str:
+    """Format ``value`` with three significant digits."""
+    return f"{float(f'{value:.3g}'):g}"

@@ -1,0 +1,253 @@
+"""Build the report's tables and section on a sweep or a tuning."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.results.analysis.quantities import (
+    DASH,
+    SECONDS,
+    build_quantities,
+    format_metric_value,
+    format_ratio,
+)
+from decentral.results.analysis.setting_words import format_setting
+from decentral.results.analysis.statistics import bound_ratios
+from decentral.results.analysis.sweeps import (
+    Trial,
+    choose_trials,
+    describe_boundary_optima,
+    find_best_trials,
+    find_significant_winner,
+    find_sweep_run,
+    find_ties,
+    find_tuning_run,
+    format_assignment,
+    format_assignments,
+    format_swept_value,
+    group_by_scenario,
+    has_hyperparameters,
+    is_tuned_per_scenario,
+    list_trials,
+)
+from decentral.results.analysis.target_times import find_target
+from decentral.results.reading.run_data import Run
+from decentral.results.reading.scenarios import (
+    describe_unequal_grids,
+    is_scenario,
+    read_swept_values,
+)
+from decentral.results.reporting.tables import Cell, Table
+
+
+def _find_highlighted_trials(run: Run) -> set[Trial]:
+    """Return the results that the sweep table shows in bold.
+
+    The results are compared separately for each scenario (problem setting, such as ``nodes = 16``). If
+    hyperparameters are swept, each arm's best result is bold. Otherwise, a result is bold if it is
+    significantly better than the results of all other arms.
+    """
+    groups = group_by_scenario(run).values()
+    if has_hyperparameters(run):
+        return {
+            trial
+            for candidates in groups
+            for best in find_best_trials(run, candidates).values()
+            for trial in (best, *find_ties(run, candidates, best))
+            if trial.hyperparameters
+        }
+    return {trial for candidates in groups if (trial := find_significant_winner(run, candidates)) is not None}
+
+
+def _explain_highlights(run: Run) -> str:
+    """Return the note that explains the bold cells in the sweep table."""
+    scope = " in each scenario" if any(map(is_scenario, run.resolved["sweep"])) else ""
+    if has_hyperparameters(run):
+        advice = " Use [tune] to select them on validation samples and with separate seeds."
+        return (
+            f"The best result of each arm{scope} is bold. This result is optimistic, because the "
+            f"hyperparameters were selected on the same data.{'' if run.stopped_jobs else advice}"
+        )
+    return (
+        "Bold marks an arm that is significantly better than every other "
+        f"arm{' in the same scenario' if scope else ''}."
+    )
+
+
+def build_sweep_table(run: Run) -> Table:
+    """Return the table of a sweep's final metrics, with the best results highlighted.
+
+    If jobs were stopped at the target, the table shows the times to the target instead. The columns are the
+    values of the last swept setting. The rows are the combinations of an arm and the other swept values.
+    """
+    by_time, highlighted = bool(run.stopped_jobs), _find_highlighted_trials(run)
+    quantity = SECONDS if by_time else build_quantities(run.metric)["node_avg"]
+    results = {trial: trial.time_bounds if by_time else trial.scores for trial in list_trials(run)}
+    texts = dict(zip(results, quantity.format_column(results.values()), strict=True))
+    cells = {}
+    for trial, text in texts.items():
+        missing = trial.seeds - len(trial.scores)
+        if np.isnan(results[trial]).any():
+            cell = Cell("unknown" if by_time else trial.nan_reason, "warn")
+        elif missing:
+            cell = Cell(f"{text} ({missing} of {trial.seeds} seeds missing)", "warn")
+        else:
+            cell = Cell(text, "best" if trial in highlighted else "")
+        cells[trial] = cell
+    return _arrange_cells(run, cells)
+
+
+def _arrange_cells(run: Run, cells: Mapping[Trial, Cell]) -> Table:
+    """Arrange ``cells`` in a table, with one column per value of the last swept setting.
+
+    There is one cell for each arm and combination of swept values.
+    """
+    *entries, last = run.resolved["sweep"]
+    rows: dict[tuple[str, ...], dict[str, Cell]] = {}
+    for trial, cell in cells.items():
+        key = (trial.arm, *(format_swept_value(trial.values[entry]) for entry in entries))
+        rows.setdefault(key, {})[format_swept_value(trial.values[last])] = cell
+    headings = {
+        format_setting(value): format_assignment(last, value) for value in run.resolved["sweep"][last]
+    }
+    headings |= {DASH: f"without {last}"} if any(trial.values[last] is None for trial in cells) else {}
+    body = [[*map(Cell, key), *(row.get(value, Cell("")) for value in headings)] for key, row in rows.items()]
+    return Table(["arm", *entries, *headings.values()], body, 1 + len(entries))
+
+
+def build_slowdown_table(run: Run) -> Table | None:
+    """Return a table of how many times longer each arm took to reach the target than the first arm.
+
+    Each ratio compares jobs with the same seed and the same swept values, as in Figure 6a of the DivShare
+    paper. The result is None if there is no target metric or no such pair of jobs.
+    """
+    baseline_arm = list_trials(run)[0].arm if list_trials(run) else None
+    others = [trial for trial in list_trials(run) if trial.arm != baseline_arm]
+    if find_target(run) is None or not others:
+        return None
+    cells = {}
+    for trial in others:
+        baselines = [
+            candidate
+            for candidate in list_trials(run)
+            if candidate.arm == baseline_arm
+            and all(
+                None in (value, candidate.values[entry]) or value == candidate.values[entry]
+                for entry, value in trial.values.items()
+            )
+        ]
+        for baseline in baselines:  # There are several baselines if a key does not apply to this arm.
+            values = {
+                entry: baseline.values[entry] if value_of_trial is None else value_of_trial
+                for entry, value_of_trial in trial.values.items()
+            }
+            cells[replace(trial, values=values)] = Cell(format_slowdown(trial, baseline))
+    return _arrange_cells(run, cells) if cells else None
+
+
+def format_slowdown(trial: Trial, baseline: Trial) -> str:
+    """Format how many times longer ``trial`` took than ``baseline`` to reach the target metric.
+
+    An example is ``1.84 (1.62 to 2.09)``. See ``quantities.format_ratio``.
+    """
+    if not len(trial.times) == len(baseline.times) == trial.seeds == baseline.seeds:
+        return DASH
+    if np.isinf(baseline.times).any():
+        return "baseline never reached it" if np.isfinite(trial.times).all() else DASH
+    if np.isinf(trial.times).any():
+        return f"never in {np.isinf(trial.times).sum()} of {trial.seeds}"
+    if not (np.all(trial.times > 0) and np.all(baseline.times > 0)):
+        return DASH
+    return format_ratio(bound_ratios(trial.time_bounds, baseline.time_bounds))
+
+
+def _build_slowdown_section(run: Run) -> tuple[str, Table] | None:
+    """Return the report's table of how much slower each arm reached the target metric than the first arm.
+
+    The result is a pair of an introductory paragraph and the table. It is None if there is no target metric
+    or only one arm.
+    """
+    slowdowns, target = build_slowdown_table(run), find_target(run)
+    if slowdowns is None or target is None:
+        return None
+    heading = (
+        f"The next table shows each arm's time to {format_metric_value(run, target.value)}, "
+        f"divided by the time of the baseline {list_trials(run)[0].arm}. Each cell is the geometric mean "
+        "over seeds, with its 95 % confidence interval, which also covers the gaps between evaluations. "
+        f"{target.origin}"
+    )
+    return heading, slowdowns
+
+
+class Section(NamedTuple):
+    """The contents of the report's section on a sweep.
+
+    Attributes:
+        chosen: whether the run uses hyperparameters that a separate tuning run selected.
+        slower: a table of how much slower each arm reached the target metric than the first arm, with its
+            introductory paragraph. It is None if there is no such table.
+    """
+
+    chosen: bool
+    text: str
+    warnings: list[str]
+    table: Table
+    slower: tuple[str, Table] | None = None
+
+
+def build_sweep_section(run: Run) -> Section | None:
+    """Return the report's section on the sweep or tuning of ``run``, or None if nothing was swept."""
+    if find_sweep_run(run) is not run:
+        return build_tuning_section(run)
+    text = f"For each combination of values, the table shows the {_describe_criterion(run)}. "
+    if run.stopped_jobs:
+        text += "Jobs were stopped at the target, so their final results cannot be compared. "
+    warnings = describe_boundary_optima(run) + describe_unequal_grids(run.resolved)
+    table = build_sweep_table(run)
+    return Section(False, text + _explain_highlights(run), warnings, table, _build_slowdown_section(run))
+
+
+def build_tuning_section(run: Run) -> Section | None:
+    """Return the report's section on the tuning that preceded ``run``, or None if there was none."""
+    tuning = find_tuning_run(run)
+    if tuning is None:
+        return None
+    if is_tuned_per_scenario(run):
+        choices = "The table shows the values that were chosen for each scenario."
+        table = _build_choice_table(run, tuning)
+    else:
+        trials = choose_trials(tuning, list_trials(tuning)).values()
+        chosen = "; ".join(f"{trial.arm} with {format_assignments(trial.values)}" for trial in trials)
+        choices = f"The chosen values are: {chosen}."
+        table = build_sweep_table(tuning)
+    seeds = ", ".join(map(str, run.resolved["seeds"]))
+    text = (
+        "The hyperparameters of each arm were chosen on the validation split, by the best "
+        f"{_describe_criterion(tuning)}. {choices} The rest of this report uses these values, separate seeds "
+        f"({seeds}) and the test split."
+    )
+    warnings = describe_boundary_optima(tuning) + describe_unequal_grids(tuning.resolved)
+    return Section(True, text, warnings, table)
+
+
+def _describe_criterion(run: Run) -> str:
+    """Return the name of the result by which the values of the sweep in ``run`` are compared."""
+    seeds = ", ".join(map(str, run.resolved["seeds"]))
+    if run.stopped_jobs and run.target is not None:
+        target = format_metric_value(run, run.target)
+        return f"time in seconds to the target {run.metric.title} of {target}, averaged over seeds {seeds}"
+    return f"final {run.metric.title}, averaged over the nodes and over seeds {seeds}"
+
+
+def _build_choice_table(run: Run, tuning: Run) -> Table:
+    """Return the table of the hyperparameters that ``tuning`` chose for each arm and scenario of ``run``."""
+    with_all_entries = {**run.resolved, "sweep": tuning.resolved["sweep"]}
+    cells = {}
+    for trial in list_trials(run):
+        chosen = replace(trial, values=read_swept_values(with_all_entries, trial.name))
+        cells[trial] = Cell(format_assignments(chosen.hyperparameters) or DASH)
+    return _arrange_cells(run, cells)
