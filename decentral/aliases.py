@@ -572,7 +572,8 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "times_as_long": ":format_slowdown", "told": ":format_assignments", "trials": ":list_trials",
     },
     "results.tables": {
-        "*": "results.reporting.tables results.analysis.quantities results.analysis.setting_words results.reporting.setup_tables",
+        "*": "results.reporting.tables results.analysis.quantities results.analysis.setting_words "
+        "results.reporting.setup_tables",
         "FEWEST_POINTS": ":MIN_CURVE_POINTS", "accounting_table": ":build_outcome_table",
         "basis_of": ":describe_basis", "by_column": ":table_from_columns",
         "cells_of": ":format_result_column", "clock_of": ":clock_name",

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
-from typing import Any
 
 from pydantic import ValidationError
 
 from decentral.errors import (
     ConfigError,
 )
-from decentral.files.event_log import read_json
 from decentral.files.old_settings import upgrade_arm
+from decentral.files.run_records import (
+    ManifestRecord,
+    read_manifest,
+)
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.watch import RunStatus, read_status
@@ -90,7 +92,7 @@ def restore_run(
     Raises:
         ConfigError: a copy is damaged, or a module cannot be used.
     """
-    manifest = read_json(run / "manifest.json")
+    manifest = read_manifest(run)
     shared = None if options.hosts is None else run.parent
     current = options.current_code
     if (obstacle := find_resume_obstacle(run)) is not None:
@@ -104,7 +106,7 @@ def restore_run(
 
 def read_arguments(run: Path) -> list[str]:
     """Return the command-line arguments that the user's modules have seen in the run folder ``run``."""
-    return [*map(str, (read_json(run / "manifest.json").get("code") or {}).get("arguments", ()))]
+    return [*map(str, (read_manifest(run).get("code") or {}).get("arguments", ()))]
 
 
 def check_script(code: UserCode | None, arms: Sequence[Arm], display: Progress) -> None:
@@ -123,9 +125,7 @@ def check_script(code: UserCode | None, arms: Sequence[Arm], display: Progress) 
             )
 
 
-def list_resume_warnings(
-    manifest: Mapping[str, Any], experiment: Experiment, code: RunCode | None
-) -> list[str]:
+def list_resume_warnings(manifest: ManifestRecord, experiment: Experiment, code: RunCode | None) -> list[str]:
     """Return warnings about what has changed since a run started, and may change its results."""
     if code is not None:
         return code.list_warnings() + describe_code_changes(manifest)
@@ -172,7 +172,7 @@ def read_job_states(experiment: Experiment, status: RunStatus) -> dict[tuple[str
     return states
 
 
-def describe_code_changes(manifest: Mapping[str, Any]) -> list[str]:
+def describe_code_changes(manifest: ManifestRecord) -> list[str]:
     """Return warnings about code and package versions that have changed since the run started."""
     current = get_code_versions()
     warnings = []

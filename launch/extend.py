@@ -12,6 +12,9 @@ from typing import Any
 
 from decentral.errors import ConfigError, format_problem
 from decentral.files.atomic_write import make_write_error
+from decentral.files.run_records import (
+    JobEntry,
+)
 from decentral.launch.earlier_run import (
     list_resume_warnings,
     load_experiment,
@@ -142,7 +145,7 @@ def _find_limit_problems(experiment: Experiment, limits: Mapping[str, Any]) -> I
 
 def _continue_job(
     original: Path,
-    entries: Sequence[Mapping[str, Any]],
+    entries: Sequence[JobEntry],
     has_new_time_limit: bool,
     display: Progress,
     job: Job,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -13,13 +13,15 @@ from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from statistics import fmean
-from typing import Any
 
 from decentral.errors import ConfigError, Interrupted, PreflightError, RunFailed
 from decentral.files.atomic_write import make_write_error, sync_path
 from decentral.files.event_log import read_last_event
 from decentral.files.integrity import check_job, sync_job
 from decentral.files.names import list_files
+from decentral.files.run_records import (
+    JobEntry,
+)
 from decentral.launch.executors.executor import Executor
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.requirements import check_writable, estimate_checkpoint_space, estimate_disk_bytes
@@ -393,7 +395,7 @@ def _combine_failures(failed: Sequence[tuple[Job, Outcome]], started: int) -> Ou
     )
 
 
-def check_same_data(jobs: Sequence[Job], entries: Sequence[Mapping[str, Any]], display: Progress) -> None:
+def check_same_data(jobs: Sequence[Job], entries: Sequence[JobEntry], display: Progress) -> None:
     """Raise ``ConfigError`` if a resume would keep results that ``jobs`` have computed on other data.
 
     ``entries`` lists the jobs in the run's manifest. Earlier releases stored no fingerprint there, so their

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from decentral.errors import ConfigError
-from decentral.files.event_log import read_json
+from decentral.files.run_records import (
+    ManifestRecord,
+    read_manifest,
+    read_resolved,
+)
 from decentral.launch.earlier_run import UNTUNED, load_experiment, read_job_states
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.study import build_study
@@ -55,7 +58,7 @@ def repeat_run(run: Path, options: RunOptions, display: Progress) -> Path:
     options = replace(options, out=options.out.absolute(), reuse=False, overrides=manifest.get("overrides"))
     warnings += describe_code_edits(manifest)
     code = read_user_code(folder.path, manifest)
-    if is_tuned and "code_versions" in (final := read_json(run / "manifest.json")):
+    if is_tuned and "code_versions" in (final := read_manifest(run)):
         warnings += describe_code_edits(final)
         code = read_user_code(run, final)
     if code is not None and code.folder != CODE_FOLDER:
@@ -90,7 +93,7 @@ def repeat_run(run: Path, options: RunOptions, display: Progress) -> Path:
         return run_experiment(study, replace(options, repeats=Repetition(run, code, warnings)), display)
 
 
-def _find_edited_settings(folder: Path, manifest: Mapping[str, Any]) -> Iterator[str]:
+def _find_edited_settings(folder: Path, manifest: ManifestRecord) -> Iterator[str]:
     """Yield a warning for each file with the run's settings that has changed since the run started."""
     for name, checksum in (manifest.get("settings") or {}).items():
         path = folder / name
@@ -99,7 +102,7 @@ def _find_edited_settings(folder: Path, manifest: Mapping[str, Any]) -> Iterator
             yield f"{name} was edited after the run started, and the repetition {effect} the changes"
 
 
-def _find_uncopied_modules(run: Path, experiment: Experiment, manifest: Mapping[str, Any]) -> None:
+def _find_uncopied_modules(run: Path, experiment: Experiment, manifest: ManifestRecord) -> None:
     """Make the user's modules importable for a run of an earlier release, which stored only their hashes.
 
     Raises:
@@ -152,7 +155,7 @@ def compare_repetition(original: Path, repetition: Path) -> Comparison:
     has_tuning = all((run / TUNING / "manifest.json").exists() for run in (original, repetition))
     jobs, setup = [], list[str]()
     for part in (TUNING, "") if has_tuning else ("",):
-        old, new = (read_json(run / part / "manifest.json") for run in (original, repetition))
+        old, new = (read_manifest(run / part) for run in (original, repetition))
         compared = compare_runs(original / part, repetition / part, same_version=is_same_version(old, new))
         jobs += [replace(each, job=f"{each.job} (tuning)") if part else each for each in compared]
         setup += list_setup_differences(old, new)
@@ -164,7 +167,7 @@ def compare_repetition(original: Path, repetition: Path) -> Comparison:
 def _compare_choices(original: Path, repetition: Path) -> Iterator[str]:
     """Yield a sentence for each arm for which the tuning of the repetition has chosen other values."""
     if all((run / "manifest.json").exists() for run in (original, repetition)):
-        old, new = (read_json(run / "resolved.json").get("variants", {}) for run in (original, repetition))
+        old, new = (read_resolved(run).get("variants", {}) for run in (original, repetition))
         for arm in old:
             if new.get(arm, old[arm]) != old[arm]:
                 yield f'tuned values of arm "{arm}": {old[arm]["values"]} before, {new[arm]["values"]} now'

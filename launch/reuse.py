@@ -14,15 +14,18 @@ import os
 import shutil
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from decentral import __version__
-from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage, lacks_models, sync_job
 from decentral.files.old_settings import depends_on_sending_rule, has_custom_algorithm
+from decentral.files.run_records import (
+    JobEntry,
+    read_manifest,
+)
 from decentral.installed import LACKS_LINKS, PACKAGE, recorded_files
 from decentral.launch.content_digest import UnreadableError, content_digest
 from decentral.launch.experiment import registry
@@ -267,7 +270,7 @@ class _EarlierJob(NamedTuple):
     """
 
     folder: Path
-    entry: Mapping[str, Any]
+    entry: JobEntry
     experiment: str | None
 
 
@@ -322,12 +325,12 @@ def _list_earlier_jobs(out: Path) -> Iterator[_EarlierJob]:
     """Yield the jobs of all runs below ``out``. Among the runs of one experiment, the newest comes first."""
     manifests = [*out.glob("*/manifest.json"), *out.glob(f"*/{TUNING}/manifest.json")]
     for path in sorted(manifests, key=lambda path: path.relative_to(out).parts, reverse=True):
-        content = read_json(path)
+        content = read_manifest(path.parent)
         for entry in content.get("jobs", []):
             yield _EarlierJob(path.parent.relative_to(out) / entry["folder"], entry, content.get("name"))
 
 
-def _describe_difference(identity: str, entry: Mapping[str, Any]) -> str:
+def _describe_difference(identity: str, entry: JobEntry) -> str:
     """Return a message that tells the user why the results of an earlier job cannot be reused.
 
     ``identity`` consists of hashes of the new job's code, settings and other inputs. ``entry`` is the record
@@ -344,7 +347,7 @@ def _describe_difference(identity: str, entry: Mapping[str, Any]) -> str:
     return f"the earlier run was made {' and '.join(differences)}"
 
 
-def _find_obstacle(job: Job, source: Path, entry: Mapping[str, Any]) -> str | None:
+def _find_obstacle(job: Job, source: Path, entry: JobEntry) -> str | None:
     """Return why ``job`` cannot reuse the identical job in ``source``, apart from damage, or None."""
     if entry["state"] != "done":
         return "the earlier run failed" if entry["state"] == "failed" else "the earlier run has not finished"

@@ -25,6 +25,10 @@ from typing import Any, Protocol, TypeAlias
 from decentral.errors import ConfigError, format_problem, suggest_choice
 from decentral.files.atomic_write import write_atomically
 from decentral.files.event_log import read_json
+from decentral.files.run_records import (
+    JobEntry,
+    read_manifest,
+)
 from decentral.installed import docs_page_path
 from decentral.launch.experiment.registry import custom_module_name, import_custom_class
 from decentral.launch.process.exit_diagnosis import describe_exit
@@ -286,7 +290,7 @@ def follow_run(run: Path, tracker: type[Tracker], name: str) -> None:
         if finished and not os.read(sys.stdin.fileno(), 1):
             os._exit(0)  # the launcher was killed; the rest is sent when the run is resumed
         start_s = time.process_time()
-        for job in read_json(run / "manifest.json").get("jobs", []):
+        for job in read_manifest(run).get("jobs", []):
             state = "interrupted" if finished and job["state"] == "waiting" else job["state"]
             record = records.get(job["folder"], {"id": secrets.token_hex(8), "time_s": -1.0, "state": None})
             ended = job["folder"] not in trackers and record["state"] == state
@@ -302,7 +306,7 @@ def follow_run(run: Path, tracker: type[Tracker], name: str) -> None:
 
 def _send_new_results(
     run: Path,
-    job: Mapping[str, Any],
+    job: JobEntry,
     trackers: dict[str, Tracker],
     tracker: type[Tracker],
     record: dict[str, Any],

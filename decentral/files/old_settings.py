@@ -5,6 +5,21 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+_TABLE_VALUES: Mapping[str, Mapping[str, Any]] = {
+    "train": {"compile": False, "precision": "float32", "threads": 1},  # Commit 4ed473b never compiled.
+    "evaluate": {"after": "averaging"},
+    "data": {"legacy_inputs": True, "public_samples": 0},  # Up to b7fd7f77, some names had another meaning.
+}
+"""What the keys of each table meant before they were added."""
+_COMPONENT_VALUES: Mapping[tuple[str, str], Mapping[str, Any]] = {
+    ("algorithm", "topk"): {"accumulate": True},
+    ("algorithm", "localsgd"): {"weights": "equal"},
+    ("data", "cifar10"): {"model": "gn_lenet"},
+    ("data", "cifar100"): {"model": "gn_lenet"},
+}
+"""The same for the settings of built-in components."""
+_LINK_VALUES: Mapping[str, Any] = {"tcp": False, "tcp_window_bytes": None, "sharing_tolerance": None}
+
 
 def depends_on_sending_rule(network: Mapping[str, Any]) -> bool:
     """Return whether ``run.legacy_sending`` may change a job with the stored settings ``network``."""
@@ -17,26 +32,40 @@ def depends_on_sending_rule(network: Mapping[str, Any]) -> bool:
 
 def has_custom_algorithm(arm: Mapping[str, Any]) -> bool:
     """Return whether ``run.legacy_models`` may change a job of the stored ``arm``."""
-    return ":" in arm["algorithm"]["name"]
-
-
-def mark_legacy_sending(arm: dict[str, Any]) -> None:
-    """Add ``run.legacy_sending`` to an arm of ``resolved.json`` from version 0.3.0 or earlier."""
-    if "run" in arm:
-        arm["run"].setdefault("legacy_sending", depends_on_sending_rule(arm.get("network", {})))
+    return ":" in arm.get("algorithm", {}).get("name", "")
 
 
 def upgrade_arm(arm: dict[str, Any]) -> None:
-    """Add the keys that an arm of ``resolved.json`` lacks, wherever today's default has another meaning."""
-    arm["train"].setdefault("compile", False)  # Commit 4ed473b never compiled.
-    mark_legacy_sending(arm)
-    arm["run"].setdefault("legacy_models", has_custom_algorithm(arm))
-    data = arm["data"]
-    if data:  # Up to commit b7fd7f77, some names in files and tasks had another meaning.
-        data.setdefault("legacy_inputs", True)
-    if data and data["partition"]["name"] == "file" and data["validation"]:
+    """Add the keys that an arm of an older ``resolved.json`` lacks, with the values that they had then.
+
+    This is the only function that knows what a missing key means. It skips the tables that a damaged record
+    lacks, so that a report can still be written.
+    """
+    for table, values in _TABLE_VALUES.items():
+        _add_missing(arm.get(table), values)
+    for (table, name), values in _COMPONENT_VALUES.items():
+        component = arm.get(table) or {}
+        if component.get("name") == name:
+            _add_missing(component.get("settings"), values)
+
+    network = arm.get("network", {})
+    rules = {"legacy_sending": depends_on_sending_rule(network), "legacy_models": has_custom_algorithm(arm)}
+    _add_missing(arm.get("run"), rules)
+    links = network.get("settings", {})
+    if {"overhead_ms", "contention", "concurrency"} <= links.keys():
+        _add_missing(links, _LINK_VALUES)
+    if network.get("name") == "star" and "fast_mbps" in links:
+        # Up to commit a525c882, stragglers had this fixed minimum.
+        links.setdefault("min_mbps", min(1.0, links["fast_mbps"]) if links.get("stragglers") else None)
+
+    data = arm.get("data") or {}
+    partition = data.get("partition") or {}
+    if partition.get("name") == "file":
         # Up to commit a525c882, partition files did not count the validation samples.
-        data["partition"]["settings"].setdefault("numbering", "without_validation")
-    if arm["network"]["name"] == "star":  # Up to a525c882, stragglers had this fixed minimum.
-        star = arm["network"]["settings"]
-        star.setdefault("min_mbps", min(1.0, star["fast_mbps"]) if star["stragglers"] else None)
+        numbering = "without_validation" if data.get("validation") else "dataset"
+        _add_missing(partition.get("settings"), {"numbering": numbering})
+
+
+def _add_missing(table: dict[str, Any] | None, values: Mapping[str, Any]) -> None:
+    if table is not None:
+        table |= {key: value for key, value in values.items() if key not in table}

@@ -12,7 +12,7 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import count
 from math import inf
-from typing import Annotated, Any, Literal, TypeAlias, TypeVar
+from typing import Annotated, Any, Literal, TypeAlias, TypeVar, cast
 
 from pydantic import (
     AfterValidator,
@@ -30,6 +30,9 @@ from pydantic_core import PydanticCustomError
 
 from decentral import NS_PER_S
 from decentral.errors import format_toml_value, suggest_choice
+from decentral.files.run_records import (
+    ResolvedRecord,
+)
 from decentral.launch.experiment.limits import MAX_EPOCHS, MAX_LOCAL_STEPS, MAX_SEED
 from decentral.network.timeline import Period
 from decentral.training.interfaces import Sgd, TorchClass
@@ -1035,10 +1038,12 @@ class Experiment(Header):
     variants: dict[str, Variant] = {}
     ignored_topologies: dict[str, str] = {}
 
-    def resolved(self) -> dict[str, Any]:
+    def resolved(self) -> ResolvedRecord:
         """Return all settings, including defaults, as a JSON-serializable dictionary."""
         unused = set() if self.ignored_topologies else {"ignored_topologies"}
-        return self.model_dump(mode="json", exclude={"source", "like", "small", *unused})
+        return cast(
+            ResolvedRecord, self.model_dump(mode="json", exclude={"source", "like", "small", *unused})
+        )
 
 
 class Draft(Header):

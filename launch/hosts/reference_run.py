@@ -22,8 +22,10 @@ from typing import Any
 import numpy as np
 
 from decentral.errors import PreflightError
-from decentral.files.event_log import read_json
 from decentral.files.names import list_files
+from decentral.files.run_records import (
+    read_manifest,
+)
 from decentral.launch.hosts.reference_results import REFERENCE
 from decentral.notes import Note
 
@@ -150,7 +152,7 @@ def _stop(process: subprocess.Popen[bytes]) -> bytes:
 
 def _read_run(manifest_file: Path) -> ReferenceRun:
     """Summarize the finished run whose manifest is ``manifest_file``."""
-    manifest = read_json(manifest_file)
+    manifest = read_manifest(manifest_file.parent)
     (entry,) = manifest["jobs"]
     job = manifest_file.parent / entry["folder"]
     logs = list_files(job / "nodes", "*.jsonl")

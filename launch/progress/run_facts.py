@@ -5,15 +5,16 @@ from __future__ import annotations
 import csv
 import json
 import os
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
+from decentral.files.run_records import (
+    ManifestRecord,
+)
 from decentral.launch.run_folder.folder import JobFolder
 
 
-def describe_result(run: Path, manifest: Mapping[str, Any]) -> str:
+def describe_result(run: Path, manifest: ManifestRecord) -> str:
     """Return the lowest and the highest result of the complete arms in a run's summary.csv."""
     # A resume without a report deletes report.html, and leaves an outdated summary.csv.
     if not (run / ("report.html" if "resumed" in manifest else "summary.csv")).exists():

@@ -18,6 +18,12 @@ import psutil
 from decentral.errors import ConfigError, RunFailed, format_ranges
 from decentral.files.event_log import read_json, read_last_event
 from decentral.files.names import list_files
+from decentral.files.run_records import (
+    JobEntry,
+    ManifestRecord,
+    read_manifest,
+    read_resolved,
+)
 from decentral.launch.hosts.requirements import format_bytes
 from decentral.launch.progress.display import LIVE_FILE, LIVE_VERSION, format_duration, format_round_range
 from decentral.launch.progress.run_facts import describe_result, measure_bytes
@@ -64,7 +70,7 @@ class RunStatus:
     """
 
     folder: Path
-    manifest: dict[str, Any]
+    manifest: ManifestRecord
     live: dict[str, Any] | None
     launcher: Launcher | None
     life: LauncherState
@@ -144,7 +150,7 @@ class RunStatus:
         return [self.live["job"], *self.live.get("others", ())]
 
     @property
-    def jobs(self) -> list[dict[str, Any]]:
+    def jobs(self) -> list[JobEntry]:
         """The record of each job in the run's manifest.json, with its state brought up to date.
 
         That file is written only when a job ends. So this property sets the state of each job that is in
@@ -171,10 +177,9 @@ def read_status(folder: Path) -> RunStatus:
     """
     if not (folder / "manifest.json").exists() and (folder / TUNING / "manifest.json").exists():
         folder /= TUNING
-    path = folder / "manifest.json"
-    manifest = read_json(path)
+    manifest = read_manifest(folder)
     if not manifest:
-        reason = f"{path.name} is missing or damaged" if folder.is_dir() else "it does not exist"
+        reason = "manifest.json is missing or damaged" if folder.is_dir() else "it does not exist"
         raise ConfigError(
             f"{folder} is not a run folder: {reason}; list your runs with decentral runs, and add --out DIR "
             "if they are in another folder"
@@ -186,14 +191,14 @@ def read_status(folder: Path) -> RunStatus:
     detached = None if launcher is None else read_detached(top_level_folder(folder), launcher)
     if life == "elsewhere" and detached is not None and detached.exit_code is not None:
         life = "gone"
-    if life == "gone" and read_json(path) != manifest:  # the launcher has ended since the manifest was read
+    if life == "gone" and read_manifest(folder) != manifest:  # The launcher has ended in the meantime.
         return read_status(folder)
     return RunStatus(
         folder, manifest, live if live.get("v") == LIVE_VERSION else None, launcher, life, detached
     )
 
 
-def _get_launcher_state(manifest: dict[str, Any], launcher: Launcher | None) -> LauncherState:
+def _get_launcher_state(manifest: ManifestRecord, launcher: Launcher | None) -> LauncherState:
     process = None if launcher is None else launcher.process()
     if process is not None:  # the launcher is also alive while it writes the final report
         stopped = process.status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
@@ -374,7 +379,7 @@ def _describe_state(status: RunStatus) -> str:
 
 
 def _restarts_all_jobs(status: RunStatus) -> bool:
-    arms = read_json(status.folder / "resolved.json").get("arms", ())
+    arms = read_resolved(status.folder).get("arms", ())
     return bool(arms) and all(arm["run"]["on_node_failure"] == "restart" for arm in arms)
 
 
@@ -414,7 +419,7 @@ def _live_lines(status: RunStatus, live: dict[str, Any], now_s: float) -> Iterat
         yield f"  note     the launcher has not reported progress for {now_s - live['written_s']:.0f} s"
 
 
-def _read_logged_rounds(status: RunStatus, entry: dict[str, Any]) -> list[int]:
+def _read_logged_rounds(status: RunStatus, entry: JobEntry) -> list[int]:
     """Return the round number in the last line of each node's log, for one job.
 
     ``entry`` is the job's record in the run's manifest.json. A node is omitted if its last line has no round

@@ -16,6 +16,9 @@ from typing import Any, NotRequired, TypedDict
 
 from decentral.errors import ConfigError
 from decentral.files.atomic_write import write_atomically
+from decentral.files.run_records import (
+    ManifestRecord,
+)
 
 CODE_FOLDER = "files/code"
 
@@ -95,7 +98,7 @@ class UserCode:
         return {**vars(self), "files": checksums}
 
 
-def read_user_code(run: Path, manifest: Mapping[str, Any]) -> UserCode | None:
+def read_user_code(run: Path, manifest: ManifestRecord) -> UserCode | None:
     """Read the copies of the user's code in the run folder ``run``, or return None if it has none.
 
     Raises:

@@ -12,9 +12,14 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 
 from decentral.errors import ConfigError
-from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage
 from decentral.files.names import list_files
+from decentral.files.run_records import (
+    JobEntry,
+    get_code_history,
+    read_manifest,
+    read_resolved,
+)
 
 _WALL_CLOCK_FIELDS = {"wall_s", "cpu_s", "total_meta"}
 """The log fields that differ between two runs with the same results (docs/guides/repeat.md)."""
@@ -80,7 +85,7 @@ class _StoredJob:
 
     folder: Path
     arm: Mapping[str, Any]
-    entry: Mapping[str, Any]
+    entry: JobEntry
     has_older_code: bool
 
     def find_obstacles(self, side: str) -> Iterator[str]:
@@ -107,9 +112,9 @@ def _read_jobs(run: Path) -> dict[str, _StoredJob]:
     """Return the jobs of a run folder by name. A run that is still tuning has none."""
     jobs = {}
     try:
-        arms = {arm["name"]: arm for arm in read_json(run / "resolved.json").get("arms", ())}
-        manifest = read_json(run / "manifest.json")
-        versions = manifest.get("code_versions", {"earlier": [], "jobs": {}})
+        arms = {arm["name"]: arm for arm in read_resolved(run).get("arms", ())}
+        manifest = read_manifest(run)
+        versions = get_code_history(manifest)
         for entry in manifest.get("jobs", ()):
             if Path(entry["folder"]).is_absolute() or ".." in Path(entry["folder"]).parts:
                 raise ValueError(f"{entry['folder']} is outside the run folder")

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+
+from decentral.files.run_records import (
+    ManifestRecord,
+    SessionEntry,
+)
 
 
-def is_same_version(original: Mapping[str, Any], repetition: Mapping[str, Any]) -> bool:
+def is_same_version(original: ManifestRecord, repetition: ManifestRecord) -> bool:
     """Return whether the same commit of decentral is known to have made two runs, given their manifests."""
     commit = (original.get("git") or {}).get("commit")
     return commit is not None and commit == (repetition.get("git") or {}).get("commit")
 
 
-def list_setup_differences(original: Mapping[str, Any], repetition: Mapping[str, Any]) -> Iterator[str]:
+def list_setup_differences(original: ManifestRecord, repetition: ManifestRecord) -> Iterator[str]:
     """Yield a sentence for each recorded difference between two runs that can change their results."""
     old, new = _collect_facts(original), _collect_facts(repetition)
     for name, values in old.items():
@@ -27,12 +31,12 @@ def list_setup_differences(original: Mapping[str, Any], repetition: Mapping[str,
     yield from (repetition.get("repeats") or {}).get("warnings", ())
 
 
-def _list_sessions(manifest: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+def _list_sessions(manifest: ManifestRecord) -> list[SessionEntry]:
     """Return the records of a run's start and of each time that it was resumed."""
     return [manifest, *manifest.get("resumed", ())]
 
 
-def _collect_facts(manifest: Mapping[str, Any]) -> dict[str, set[str]]:
+def _collect_facts(manifest: ManifestRecord) -> dict[str, set[str]]:
     """Return what a manifest says about the set-up. A fact has several values if hosts or sessions differ."""
     facts: dict[str, set[str]] = {}
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from decentral.errors import ConfigError
+from decentral.files.run_records import (
+    ManifestRecord,
+    get_code_history,
+)
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.run_folder.code_copies import CODE_FOLDER, UserCode, read_user_code
 from decentral.launch.run_folder.manifest import Job
@@ -38,7 +41,7 @@ class RunCode:
     """
 
     run: Path
-    manifest: Mapping[str, Any]
+    manifest: ManifestRecord
     stored: UserCode
     edited: Sequence[str] = ()
     unpacked: Path | None = None
@@ -49,17 +52,17 @@ class RunCode:
 
     def without_history(self) -> RunCode:
         """Return the same code for a run that keeps no results from earlier versions."""
-        manifest = {"modules": self.manifest["modules"]}
+        manifest: ManifestRecord = {"modules": self.manifest["modules"]}
         return replace(self, manifest=manifest, stored=replace(self.stored, folder=CODE_FOLDER))
 
     def store(
         self, target: Path, arms: Sequence[Arm], jobs: Sequence[Job], starting: Sequence[Job]
-    ) -> dict[str, Any]:
+    ) -> ManifestRecord:
         """Write all versions into the run folder ``target``, and return the manifest fields about them.
 
         ``jobs`` are all jobs of the run, and ``starting`` are those that start or continue now.
         """
-        record = self.manifest.get("code_versions", {"earlier": [], "jobs": {}})
+        record = get_code_history(self.manifest)
         earlier = [*record["earlier"]]
         code = self.stored
         modules = self.manifest["modules"]
@@ -72,7 +75,7 @@ class RunCode:
             code = replace(collect_user_code(arms) or UserCode(), folder=f"{CODE_FOLDER}-{len(earlier) + 1}")
             code.write(target / code.folder)
             modules = find_user_modules(arms).manifest_entries
-        fields = {"code": code.manifest_entry, "modules": modules}
+        fields: ManifestRecord = {"code": code.manifest_entry, "modules": modules}
         if not earlier:
             return fields
         parts = {job.spec.name: [[1, 0]] for job in jobs if named_modules([job.arm])} | record["jobs"]
@@ -90,7 +93,7 @@ def _add_version(parts: Sequence[list[int]], version: int, job: Job) -> list[lis
     return kept if kept[-1][0] == version else [*kept, [version, job.resumed.rounds]]
 
 
-def read_run_code(run: Path, manifest: Mapping[str, Any]) -> RunCode | None:
+def read_run_code(run: Path, manifest: ManifestRecord) -> RunCode | None:
     """Return the newest version of the code in the run folder ``run``, or None if it has no copies."""
     stored = read_user_code(run, manifest)
     return RunCode(run, manifest, stored) if stored is not None and stored.files else None
@@ -99,7 +102,7 @@ def read_run_code(run: Path, manifest: Mapping[str, Any]) -> RunCode | None:
 @contextmanager
 def use_run_code(
     run: Path,
-    manifest: Mapping[str, Any],
+    manifest: ManifestRecord,
     arms: Sequence[Arm],
     show: Callable[[Note], None],
     *,
@@ -150,7 +153,7 @@ def use_run_code(
             yield code
 
 
-def _find_original(code: UserCode, manifest: Mapping[str, Any]) -> Path | None:
+def _find_original(code: UserCode, manifest: ManifestRecord) -> Path | None:
     """Return the folder from which ``code`` was copied, or None if none of its files is there anymore."""
     for name in code.modules.keys() & manifest["modules"].keys():
         folder = Path(manifest["modules"][name]["folder"]).resolve()
@@ -170,7 +173,7 @@ def _has_other_working_folder(code: UserCode, original: Path) -> bool:
     return code.working_folder is not None and original / code.working_folder != Path.cwd()
 
 
-def _has_crashed(manifest: Mapping[str, Any], arms: Sequence[Arm]) -> bool:
+def _has_crashed(manifest: ManifestRecord, arms: Sequence[Arm]) -> bool:
     """Return whether a job with the user's code has failed, and not because of its host."""
     names = {arm.name for arm in arms if named_modules([arm])}
     failed = (job for job in manifest["jobs"] if job["state"] == "failed" and job["arm"] in names)

@@ -13,15 +13,17 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
 from pathlib import Path
-from typing import Any
 
 from decentral.errors import ConfigError, PreflightError
-from decentral.files.event_log import read_json
+from decentral.files.run_records import (
+    ManifestRecord,
+    read_manifest,
+)
 from decentral.installed import is_installed
 from decentral.launch.experiment.registry import IMPORT_FAILURES, custom_module_name, resolve
 from decentral.launch.experiment.schema import Arm
@@ -181,16 +183,14 @@ def make_importable(arms: Iterable[Arm], *folders: Path, sweep: object = None, r
     if names:
         watch_opened_files()
     for folder in folders:
-        manifest = read_json(folder / "manifest.json") if (folder / CODE_FOLDER).is_dir() else {}
+        manifest = read_manifest(folder) if (folder / CODE_FOLDER).is_dir() else {}
         if names and (code := read_user_code(folder, manifest)) is not None:
             folders = (*folders, *code.list_folders(folder / code.folder))
             names.update(code.modules)
     use_folders(names, folders, reload=reload)
 
 
-def make_recorded_importable(
-    arms: Iterable[Arm], manifest: Mapping[str, Any], run: Path | None = None
-) -> None:
+def make_recorded_importable(arms: Iterable[Arm], manifest: ManifestRecord, run: Path | None = None) -> None:
     """Make the user's modules of an earlier run importable again, from the folders that the run used.
 
     ``arms`` are the arms of that run. ``manifest`` is the run's saved record, which lists the folders. If a
@@ -218,7 +218,7 @@ def make_recorded_importable(
             raise
 
 
-def find_changed_modules(manifest: Mapping[str, Any], user_modules: UserModules) -> list[str]:
+def find_changed_modules(manifest: ManifestRecord, user_modules: UserModules) -> list[str]:
     """Return a message for each of the user's modules that has changed since the run started."""
     recorded = manifest.get("modules") or {}
     return [

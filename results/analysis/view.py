@@ -13,6 +13,9 @@ import pandas as pd
 from matplotlib.colors import is_color_like, to_hex
 
 from decentral.errors import ConfigError, format_problem
+from decentral.files.run_records import (
+    ResolvedRecord,
+)
 from decentral.results.analysis.metrics import find_metric_columns
 from decentral.results.analysis.sweeps import find_tuning_run
 from decentral.results.reading.evaluations import hide_diverged, mark_undefined
@@ -87,7 +90,7 @@ def _select_metric(run: Run, name: str, higher_is_better: bool | None) -> Run:
     evaluations = mark_undefined(run.evaluations.assign(score=run.evaluations[column], trained_score=np.nan))
     averages = run.averages.assign(score=run.averages.get(column, np.nan))
     hide_diverged(metric, evaluations, averages)
-    resolved = {**run.resolved, "target": None}
+    resolved: ResolvedRecord = {**run.resolved, "target": None}
     return replace(run, metric=metric, evaluations=evaluations, averages=averages, resolved=resolved)
 
 
@@ -119,7 +122,7 @@ def _select_arms(run: Run, view: View) -> Run:
             raise ConfigError(format_problem("color", color, "is unknown", "use for example red or #0072B2"))
     colors = {**run.colors, **view.colors}
     variants = run.resolved.get("variants") or {}
-    resolved = {
+    resolved: ResolvedRecord = {
         **run.resolved,
         "arms": [{**run.settings[arm], "name": name} for arm, name in names.items() if arm in run.settings],
         "variants": {

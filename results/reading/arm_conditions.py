@@ -13,6 +13,9 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from decentral.errors import format_toml_value, join_with_and
+from decentral.files.run_records import (
+    ResolvedRecord,
+)
 from decentral.results.reading.scenarios import (
     CONCURRENCY_KEY,
     SERVER_LINK_KEYS,
@@ -63,8 +66,7 @@ class Conditions:
     @cached_property
     def values(self) -> dict[str, Any]:
         """The settings by their dotted keys, without those that do not affect the job's conditions."""
-        defaults = {"mobility.name": None, "train.threads": 1, "data.public_samples": 0}
-        values: dict[str, Any] = defaults | dict(_flatten(self.settings))
+        values: dict[str, Any] = {"mobility.name": None, **dict(_flatten(self.settings))}
         unused = ["data.verify", "data.legacy_inputs"]
         if not values.get("compute.slow_nodes"):
             unused += ["compute.slow_factor", "compute.slow_which"]
@@ -123,7 +125,7 @@ def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, 
             yield prefix + key, value
 
 
-def find_differences(jobs: Sequence[Conditions], resolved: Mapping[str, Any]) -> list[Difference]:
+def find_differences(jobs: Sequence[Conditions], resolved: ResolvedRecord) -> list[Difference]:
     """Return the conditions that differ between arms that are ranked together, at most one per subject.
 
     Args:
@@ -177,7 +179,7 @@ def _compare_speeds(jobs: Sequence[Conditions]) -> Iterator[Difference]:
     )
 
 
-def _compare_settings(resolved: Mapping[str, Any], jobs: Sequence[Conditions]) -> Iterator[Difference]:
+def _compare_settings(resolved: ResolvedRecord, jobs: Sequence[Conditions]) -> Iterator[Difference]:
     """Yield a difference for each subject of ``_KEYS`` in which the jobs have different settings."""
     all_keys = dict.fromkeys(key for job in jobs for key in job.values)
     if tunes_concurrency(resolved):
@@ -215,7 +217,7 @@ def _compare_timelines(jobs: Sequence[Conditions]) -> Iterator[Difference]:
             return
 
 
-def _compare_graphs(resolved: Mapping[str, Any], jobs: Sequence[Conditions]) -> Iterator[Difference]:
+def _compare_graphs(resolved: ResolvedRecord, jobs: Sequence[Conditions]) -> Iterator[Difference]:
     """Yield a difference if a job ignores the experiment's graph, while another job is limited to a graph."""
     ignored = resolved.get("ignored_topologies", {})
     base_arms = map_base_arms(resolved)

@@ -17,6 +17,7 @@ from typing import Any
 from decentral.errors import format_toml_value
 from decentral.files.event_log import read_last_event
 from decentral.files.names import list_files
+from decentral.files.run_records import get_code_history
 from decentral.results.reading.arm_conditions import Conditions
 from decentral.results.reading.run_data import Job, StoredRun
 
@@ -26,12 +27,6 @@ _IGNORED_KEYS = (
     "train.compile",  # It changes only the rounding.
 )
 """The prefixes of the settings that do not distinguish two arms."""
-_IMPLIED_VALUES = {
-    **{"train.precision": "float32", "evaluate.after": "averaging"},
-    **{"data.model": "gn_lenet", "data.partition.numbering": "dataset", "algorithm.accumulate": True},
-    "algorithm.weights": "equal",
-}
-"""The values of the keys that an older run lacks. Any other missing key counts as false or as not set."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -51,7 +46,7 @@ class ArmVersion:
             is_shared = key == component or (key in self._values and key in old._values)
             if not is_shared and self._values.get(component) != old._values.get(component):
                 continue  # Different components have different keys.
-            value, before = (each._values.get(key, _IMPLIED_VALUES.get(key)) for each in (self, old))
+            value, before = (each._values.get(key) for each in (self, old))
             is_off = all(each is None or each is False for each in (value, before))
             if value != before and not is_off and not key.startswith(_IGNORED_KEYS):
                 clauses.append(f"{key} is {format_toml_value(value)} instead of {format_toml_value(before)}")
@@ -119,7 +114,7 @@ class ArmVersion:
             return {}
         folder, manifest = self.source.folder, self.source.manifest
         code = manifest.get("code") or {"files": {}}
-        history = manifest.get("code_versions", {"earlier": [], "jobs": {}})
+        history = get_code_history(manifest)
         parts = [part for job in self.jobs for part in history["jobs"].get(f"{job.arm} seed {job.seed}", ())]
         first = min((version for version, _ in parts), default=len(history["earlier"]) + 1)
         edited = {name for version in history["earlier"][first - 1 :] for name in version["edited"]}

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from decentral.files.run_records import (
+    ManifestRecord,
+    get_code_history,
+)
 
 _NAMED_JOBS = 3
 
 
-def list_job_versions(manifest: Mapping[str, Any]) -> list[str]:
+def list_job_versions(manifest: ManifestRecord) -> list[str]:
     """Describe the versions that each job has used. The list is empty if the run has only one version."""
     return [
         f"{job} used " + " and ".join(f"version {version} from round {first}" for version, first in parts)
-        for job, parts in manifest.get("code_versions", {}).get("jobs", {}).items()
+        for job, parts in get_code_history(manifest)["jobs"].items()
     ]
 
 
-def describe_code_edits(manifest: Mapping[str, Any]) -> list[str]:
+def describe_code_edits(manifest: ManifestRecord) -> list[str]:
     """Return warnings about the edits of the user's files that have reached a run."""
     warnings = []
     if jobs := list_job_versions(manifest):

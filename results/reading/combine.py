@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
 from typing import Any, TypeAlias
 
 from decentral.errors import ConfigError, format_ranges, join_with_and
-from decentral.files.old_settings import upgrade_arm
+from decentral.files.run_records import (
+    ManifestRecord,
+    ResolvedRecord,
+)
 from decentral.results.reading.arm_versions import ArmVersion
 from decentral.results.reading.code_versions import describe_code_edits
 from decentral.results.reading.read import open_run, read_logs
@@ -105,11 +107,7 @@ def _normalize_settings(arm: Mapping[str, Any], paths: Mapping[str, str]) -> dic
         return table | {key: paths.get(str(value), value) for key, value in table.items() if key != "name"}
 
     settings: dict[str, Any] = json.loads(json.dumps(arm), object_hook=replace_paths)
-    with suppress(KeyError):  # An incomplete record is compared as it is.
-        upgrade_arm(settings)
     network = settings["network"].get("settings", {})
-    if "overhead_ms" in network:
-        network |= {"tcp": False, "tcp_window_bytes": None, "sharing_tolerance": None} | network
     if settings["network"]["name"] == "star" and network.get("stragglers"):
         mean_mbps = network["fast_mbps"] / network["straggler_factor"]
         # Up to a525c882, the deviation was stored as a number. Its fixed minimum affected only slow links.
@@ -162,7 +160,7 @@ def _select_jobs(name: str, versions: Sequence[ArmVersion]) -> list[Job]:
     return list(by_seed.values())
 
 
-def _merge_experiments(sources: Sequence[StoredRun], arms: _Arms) -> dict[str, Any]:
+def _merge_experiments(sources: Sequence[StoredRun], arms: _Arms) -> ResolvedRecord:
     """Return the contents of resolved.json for the combined run. Tuned arms become ordinary arms."""
     sweeps = [source.resolved for source in sources if is_sweep(source.resolved)]
     variants = {
@@ -186,7 +184,7 @@ def _merge_experiments(sources: Sequence[StoredRun], arms: _Arms) -> dict[str, A
     }
 
 
-def _merge_manifests(sources: Sequence[StoredRun], jobs: Sequence[Job]) -> dict[str, Any]:
+def _merge_manifests(sources: Sequence[StoredRun], jobs: Sequence[Job]) -> ManifestRecord:
     """Return the fields of manifest.json that describe the combined run as a whole."""
     manifests = [source.manifest for source in sources]
     unfinished = {job.origin[0] for job in jobs if job.origin and job.state != "done"}

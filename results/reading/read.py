@@ -25,7 +25,14 @@ import pandas as pd
 from decentral.errors import ConfigError
 from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage
-from decentral.files.old_settings import mark_legacy_sending
+from decentral.files.old_settings import upgrade_arm
+from decentral.files.run_records import (
+    JobEntry,
+    ManifestRecord,
+    ResolvedRecord,
+    read_manifest,
+    read_resolved,
+)
 from decentral.results.reading.evaluations import hide_diverged, mark_undefined
 from decentral.results.reading.event_table import RECORDED_COLUMN, collect_recorded_fields
 from decentral.results.reading.job_reader import JobReader
@@ -67,7 +74,8 @@ def read_run(folder: Path, only: tuple[str, int] | None = None) -> Run:
 
 def open_run(folder: Path, only: tuple[str, int] | None = None) -> StoredRun:
     """List the jobs of a run folder and check their files. This is the first step of ``read_run``."""
-    manifest, resolved = (read_json(folder / name) for name in ("manifest.json", "resolved.json"))
+    manifest = read_manifest(folder)
+    resolved = read_resolved(folder)
     if not _describes_run(manifest, resolved):
         raise ConfigError(
             f"{folder} is not a run folder: it contains neither manifest.json nor resolved.json of a run; "
@@ -75,7 +83,7 @@ def open_run(folder: Path, only: tuple[str, int] | None = None) -> StoredRun:
         )
     settings = {arm["name"]: arm for arm in resolved.get("arms", [])}
     for arm in settings.values():
-        mark_legacy_sending(arm)
+        upgrade_arm(arm)
     entries = {(entry["arm"], entry["seed"]): entry for entry in manifest.get("jobs", [])}
     checked = (
         _check_files(job, folder, entries.get((job.arm, job.seed), {}), settings.get(job.arm, {}))
@@ -135,7 +143,7 @@ def read_logs(stored: StoredRun) -> Run:
     )
 
 
-def _describes_run(manifest: Mapping[str, Any], resolved: Mapping[str, Any]) -> bool:
+def _describes_run(manifest: ManifestRecord, resolved: ResolvedRecord) -> bool:
     """Return whether decentral wrote either file. A report must not replace another program's files."""
     match manifest:
         case {"v": _, "jobs": []} | {"jobs": [{"arm": _, "seed": _}, *_]}:
@@ -143,7 +151,7 @@ def _describes_run(manifest: Mapping[str, Any], resolved: Mapping[str, Any]) -> 
     return {"arms", "seeds"} <= resolved.keys()
 
 
-def _list_jobs(folder: Path, manifest: Mapping[str, Any], resolved: Mapping[str, Any]) -> list[Job]:
+def _list_jobs(folder: Path, manifest: ManifestRecord, resolved: ResolvedRecord) -> list[Job]:
     """Return all jobs of the experiment, sorted by the order of the arms and then by seed.
 
     Raises:
@@ -173,7 +181,7 @@ def _list_jobs(folder: Path, manifest: Mapping[str, Any], resolved: Mapping[str,
     return sorted(jobs.values(), key=lambda job: (order.index(job.arm), job.seed))
 
 
-def _check_files(job: Job, folder: Path, entry: Mapping[str, Any], settings: Mapping[str, Any]) -> Job:
+def _check_files(job: Job, folder: Path, entry: JobEntry, settings: Mapping[str, Any]) -> Job:
     """Check the files of a finished ``job``, and return the job with the state ``DAMAGED`` if any is bad.
 
     An intact or unfinished job is returned unchanged.

@@ -10,6 +10,10 @@ from typing import Any
 
 import pandas as pd
 
+from decentral.files.run_records import (
+    ManifestRecord,
+    ResolvedRecord,
+)
 from decentral.results.reading.log_file import Event
 
 DAMAGED = "damaged"
@@ -215,8 +219,8 @@ class StoredRun:
     """A run folder with its manifest.json, its resolved.json and its jobs, before the logs are read."""
 
     folder: Path
-    manifest: Mapping[str, Any]
-    resolved: Mapping[str, Any]
+    manifest: ManifestRecord
+    resolved: ResolvedRecord
     jobs: Sequence[Job]
 
 
@@ -262,8 +266,8 @@ class Run:
     """
 
     folder: Path
-    manifest: Mapping[str, Any]
-    resolved: Mapping[str, Any]
+    manifest: ManifestRecord
+    resolved: ResolvedRecord
     metric: Metric
     jobs: tuple[Job, ...]
     rounds: pd.DataFrame

@@ -6,8 +6,12 @@ rate, changes the method that solves the problem.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
+
+from decentral.files.run_records import (
+    ResolvedRecord,
+)
 
 _HYPERPARAMETER_TABLES = {"algorithm", "fragments", "mix", "topology", "train"}
 """The tables of an experiment file whose keys are hyperparameters."""
@@ -42,13 +46,13 @@ def is_scenario(entry: str) -> bool:
     )
 
 
-def tunes_concurrency(resolved: Mapping[str, Any]) -> bool:
+def tunes_concurrency(resolved: ResolvedRecord) -> bool:
     """Return whether the experiment in resolved.json varies the ``CONCURRENCY_KEY`` as a hyperparameter."""
     is_swept = any(CONCURRENCY_KEY in each["values"] for each in (resolved.get("variants") or {}).values())
     return is_swept and not any(CONCURRENCY_KEY in entry for entry in filter(is_scenario, resolved["sweep"]))
 
 
-def read_swept_values(resolved: Mapping[str, Any], arm: str) -> dict[str, Any]:
+def read_swept_values(resolved: ResolvedRecord, arm: str) -> dict[str, Any]:
     """Return the value of each entry of the sweep in ``arm``, or None if the entry does not apply to it."""
     variant = resolved["variants"][arm]["values"]
     result: dict[str, Any] = {}
@@ -58,18 +62,18 @@ def read_swept_values(resolved: Mapping[str, Any], arm: str) -> dict[str, Any]:
     return result
 
 
-def map_base_arms(resolved: Mapping[str, Any]) -> dict[str, str]:
+def map_base_arms(resolved: ResolvedRecord) -> dict[str, str]:
     """Map the name of each arm that a sweep generated to the name of the original arm in the experiment."""
     return {name: variant["arm"] for name, variant in (resolved.get("variants") or {}).items()}
 
 
-def is_sweep(resolved: Mapping[str, Any]) -> bool:
+def is_sweep(resolved: ResolvedRecord) -> bool:
     """Return whether the experiment in resolved.json runs some arm with several swept values."""
     base_arms = map_base_arms(resolved)
     return len(base_arms) > len(set(base_arms.values()))
 
 
-def group_arms(resolved: Mapping[str, Any], arms: Sequence[str]) -> list[tuple[dict[str, Any], list[str]]]:
+def group_arms(resolved: ResolvedRecord, arms: Sequence[str]) -> list[tuple[dict[str, Any], list[str]]]:
     """Return the swept values of each scenario, with the ``arms`` that are ranked together in it.
 
     Without a sweep, there is one scenario. If a swept setting does not apply to an arm, the arm belongs to
@@ -89,7 +93,7 @@ def group_arms(resolved: Mapping[str, Any], arms: Sequence[str]) -> list[tuple[d
     return groups
 
 
-def describe_unequal_grids(resolved: Mapping[str, Any]) -> list[str]:
+def describe_unequal_grids(resolved: ResolvedRecord) -> list[str]:
     """Return a warning if the arms of a sweep try different numbers of hyperparameter combinations.
 
     ``resolved`` is the experiment, as in resolved.json. Centralized training is not ranked, so it is ignored.

@@ -12,6 +12,9 @@ from dataclasses import replace
 from pathlib import PurePath
 from typing import Any
 
+from decentral.files.run_records import (
+    ManifestRecord,
+)
 from decentral.results.analysis.link_statistics import (
     UNIFORM,
     UNLIMITED,
@@ -279,7 +282,8 @@ def list_provenance(run: Run) -> list[tuple[str, str]]:
     rows += [("versions", versions or DASH)]
     rows += [("host", _describe_host(host)) for host in manifest.get("hosts", [])]
     rows += [("cores used", text) for text in _describe_core_use(manifest)]
-    if reused := Counter(job["taken_from"].partition("/")[0] for job in jobs if job.get("taken_from")):
+    sources = filter(None, (job.get("taken_from") for job in jobs))
+    if reused := Counter(source.partition("/")[0] for source in sources):
         text = ", ".join(f"{count} from {name}" for name, count in reused.items())
         rows.append(("reused", f"{reused.total()} of {len(jobs)} jobs: {text}"))
     if original := manifest.get("extends"):
@@ -294,7 +298,7 @@ def list_provenance(run: Run) -> list[tuple[str, str]]:
     # List each distinct description once. A placement is worth listing only if it has several hosts.
     placements = [job.get("placement") or {} for job in jobs]
     placed = [_format_by_host(placement, "nodes ") for placement in placements if len(placement) > 1]
-    trained = [_format_by_host(job["devices"]) for job in jobs if job.get("devices")]
+    trained = [_format_by_host(devices) for job in jobs if (devices := job.get("devices"))]
     rows += [("placement", text) for text in dict.fromkeys(placed)]
     rows += [("trained on", text) for text in dict.fromkeys(trained)]
     return [*rows, ("folder", run.folder.resolve().name)]
@@ -307,7 +311,7 @@ def _format_by_host(values: Mapping[str, str], prefix: str = "") -> str:
     return distinct.pop() if len(distinct) == 1 else "; ".join(parts)
 
 
-def _describe_core_use(manifest: Mapping[str, Any]) -> list[str]:
+def _describe_core_use(manifest: ManifestRecord) -> list[str]:
     """Describe for each host which fraction of its cores the run has used, including all resumes."""
     measured: dict[str, list[Mapping[str, Any]]] = {}
     for session in (manifest, *manifest.get("resumed", ())):

@@ -8,6 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral.files.run_records import (
+    ResolvedRecord,
+)
 from decentral.results.analysis.quantities import (
     DASH,
     SECONDS,
@@ -245,7 +248,7 @@ def _describe_criterion(run: Run) -> str:
 
 def _build_choice_table(run: Run, tuning: Run) -> Table:
     """Return the table of the hyperparameters that ``tuning`` chose for each arm and scenario of ``run``."""
-    with_all_entries = {**run.resolved, "sweep": tuning.resolved["sweep"]}
+    with_all_entries: ResolvedRecord = {**run.resolved, "sweep": tuning.resolved["sweep"]}
     cells = {}
     for trial in list_trials(run):
         chosen = replace(trial, values=read_swept_values(with_all_entries, trial.name))

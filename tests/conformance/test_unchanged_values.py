@@ -13,7 +13,7 @@ from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.remote import LocalStarter
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.dry_run import emulate_first_rounds
+from decentral.launch.plan.dry_run import emulate_trial, make_trial_job
 from decentral.tasks.synthetic import LoadedQuadratic, QuadraticLearner
 from tests.support.fleets import make_loopback_hosts
 from tests.support.harness import Result, arm, make_algorithm_arm, run
@@ -116,7 +116,7 @@ def test_empty_messages_survive_a_checkpoint(tmp_path: Path, monkeypatch: pytest
 
 @pytest.mark.parametrize("name", SHARES)
 def test_predictions_assume_full_messages(name: str) -> None:
-    enqueued = emulate_first_rounds(compose_job(make_arm(name, 3), 1), 3).per_round["made"]
+    enqueued = emulate_trial(make_trial_job(compose_job(make_arm(name, 3), 1), 3)).per_round["made"]
     assert enqueued.bytes / enqueued.messages == HALF_BYTES
 
 

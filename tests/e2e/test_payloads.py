@@ -14,7 +14,7 @@ from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.remote import LocalStarter
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.dry_run import emulate_first_rounds
+from decentral.launch.plan.dry_run import emulate_trial, make_trial_job
 from decentral.mixing import pair_average
 from decentral.node import Node
 from decentral.node.all_reduce import mean_of_all
@@ -74,7 +74,10 @@ def test_payloads_survive_a_resume(name: str, tmp_path: Path, monkeypatch: pytes
 
 
 def test_dry_run_predicts_the_payload_size() -> None:
-    assert emulate_first_rounds(compose_job(make_arm("SendAll"), 1), 2).per_round["made"].bytes == TOTAL_BYTES
+    assert (
+        emulate_trial(make_trial_job(compose_job(make_arm("SendAll"), 1), 2)).per_round["made"].bytes
+        == TOTAL_BYTES
+    )
 
 
 @pytest.mark.slow

@@ -19,6 +19,8 @@ from decentral.launch.experiment.registry import init_fields, requires_argument,
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.compose import compose_job
+from decentral.launch.plan.notes import collect_notes
+from decentral.launch.plan.study import Study
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.folder import JobFolder
@@ -72,6 +74,11 @@ def make_algorithm_arm(
         "compute": {"time_per_round": round_s},
     }
     return arm(**{**base, **tables})
+
+
+def list_note_texts(study: Study) -> list[str]:
+    """Return the texts of the notes that a run of ``study`` shows at its start."""
+    return [note.text for note in collect_notes(study, {})]
 
 
 def write_and_load_experiment(folder: Path, text: str, *overrides: str) -> Experiment:

@@ -16,12 +16,11 @@ from decentral.errors import ConfigError
 from decentral.launch.earlier_run import load_experiment
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan import sample_notes
-from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import build_study
 from decentral.launch.run_folder.folder import RunFolder
 from decentral.launch.trainers.sample_selection import partition_samples, select_validation_samples
 from decentral.training.rng_state import RngScope
-from tests.support.harness import write_and_load_experiment
+from tests.support.harness import list_note_texts, write_and_load_experiment
 
 pytestmark = pytest.mark.slow
 FINGERPRINT_IN_NEW_PROCESS = sample_notes._fingerprint_in_new_process
@@ -88,7 +87,7 @@ def partition(experiment: Experiment) -> tuple[list[list[int]], list[int]]:
 
 
 def collect_notes(experiment: Experiment) -> str:
-    return "\n".join(study_notes(build_study(experiment), {}))
+    return "\n".join(list_note_texts(build_study(experiment)))
 
 
 def test_validation_samples_are_removed_from_the_lists_of_a_file(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from decentral.launch import theory
 from decentral.launch.plan.compose import compose_job
 from decentral.mixing import Fragmenter
-from decentral.results.analysis.metrics import t_interval
+from decentral.results.analysis.statistics import t_interval
 from decentral.seeding import Seeds
 from decentral.tasks.synthetic import Quadratic
 from decentral.topologies.regular import Regular

@@ -18,13 +18,18 @@ from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.experiment.document import validate_arm
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.plan.engine_choice import choose_engines
-from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.plan import PLAN_HEADER, plan_rows
 from decentral.launch.plan.privacy_checks import max_training_rounds, max_updates_per_round
 from decentral.launch.plan.study import build_study
 from decentral.launch.worker.workload import load_workload
 from tests.support.custom_training import MODULE, make_arm, train_with_torch
-from tests.support.harness import QUADRATIC, make_algorithm_arm, run, write_and_load_experiment
+from tests.support.harness import (
+    QUADRATIC,
+    list_note_texts,
+    make_algorithm_arm,
+    run,
+    write_and_load_experiment,
+)
 from tests.support.resumed_runs import assert_resume_is_identical
 
 RATES, STEPS = [0.2, 0.05, 0.2, 0.0], [2, 2, 4, 8]
@@ -108,7 +113,7 @@ def test_privacy_bounds_cover_the_node_with_the_most_updates() -> None:
 
 
 def test_plan_describes_the_values(tmp_path: Path) -> None:
-    notes = study_notes(build_study(write_and_load_experiment(tmp_path, TEXT)), {})
+    notes = list_note_texts(build_study(write_and_load_experiment(tmp_path, TEXT)))
     assert notes == [
         "each node has its own learning rate, from 0 to 0.2",
         "each node has its own number of local steps, from 2 to 8; compute.time_per_round is the time for "

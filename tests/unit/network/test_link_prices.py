@@ -18,7 +18,6 @@ from decentral.checkpoint.file_format import decode, encode
 from decentral.errors import ConfigError
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.plan import describe_networks
 from decentral.launch.plan.study import Study
 from decentral.network import tcp
@@ -29,7 +28,7 @@ from decentral.network.model import NetworkModel
 from decentral.network.network_log import describe_network
 from decentral.results.reading.read import read_run
 from decentral.results.reporting.setup_tables import list_emulation_facts
-from tests.support.harness import make_algorithm_arm
+from tests.support.harness import list_note_texts, make_algorithm_arm
 from tests.support.link_traffic import OPERATIONS, Put, messages_to, network_models, run_operations, run_puts
 from tests.support.scripted_nodes import make_message_info, network
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
@@ -239,7 +238,7 @@ def test_the_setting_is_suggested_for_many_transfers(
     nodes: int, settings: dict[str, Any], transfers: str | None
 ) -> None:
     job = compose_star_job(nodes, **settings)
-    notes = study_notes(Study(Experiment(name="test", arms=(job.arm,)), [job]), {})
+    notes = list_note_texts(Study(Experiment(name="test", arms=(job.arm,)), [job]))
     suggestions = [note for note in notes if note.startswith("network.sharing_tolerance")]
     assert [f" {transfers} simultaneous" in note for note in suggestions] == ([True] if transfers else [])
 

@@ -13,10 +13,9 @@ from decentral import INFINITE_NS
 from decentral.errors import ConfigError
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import Study
 from decentral.network.timeline import ChangingLinks
-from tests.support.harness import make_algorithm_arm
+from tests.support.harness import list_note_texts, make_algorithm_arm
 from tests.support.link_traffic import N, Put, run_puts
 from tests.support.scripted_nodes import make_message_info, network
 from tests.support.wire_units import MBPS, MS, S, wire_bits
@@ -99,7 +98,7 @@ def window_notes(
     )
     outline = run.world.outline._replace(shapes=(("x", (250_000 * megabytes,)),))
     run = replace(run, world=replace(run.world, outline=outline))
-    all_notes = study_notes(Study(Experiment(name="test", arms=(run.arm,)), [run]), {})
+    all_notes = list_note_texts(Study(Experiment(name="test", arms=(run.arm,)), [run]))
     return [note for note in all_notes if note.startswith("network.tcp_window_bytes")]
 
 

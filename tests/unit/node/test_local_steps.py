@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.dry_run import emulate_first_rounds
+from decentral.launch.plan.dry_run import emulate_trial, make_trial_job
 from decentral.launch.trainers.local import load_learning
 from decentral.node import Node
 from tests.support.gradient_algorithms import Scripted, average_with_all, make_arm
@@ -214,6 +214,6 @@ def test_jobs_without_training_have_the_same_times_and_traffic(tmp_path: Path) -
     )
     assert untrained.column("round", "time_s") == trained.column("round", "time_s")
     assert np.isfinite(untrained.column("round", "probe")).all()
-    prediction = emulate_first_rounds(compose_job(make_arm("Everything"), 1), 2)
+    prediction = emulate_trial(make_trial_job(compose_job(make_arm("Everything"), 1), 2))
     assert prediction.per_round["made"] == (1, 64)
     assert prediction.training_calls == {"train", "gradient", "loss", "next_batch", "num_samples"}

@@ -22,7 +22,7 @@ from decentral.results.analysis.compare import (
     summarize_jobs,
 )
 from decentral.results.analysis.quantities import DASH, Quantity
-from decentral.results.analysis.winners import find_best_arms
+from decentral.results.analysis.winners import find_winners
 from decentral.results.notebook import Results
 from decentral.results.reading.read import read_run
 from decentral.results.reading.run_data import Run
@@ -47,7 +47,8 @@ def test_arms_are_means_over_seeds_with_scipys_interval(tmp_path: Path) -> None:
     assert (row["n"], row["counted"], row["seeds"], row["complete"]) == (3, "1, 2, 3", 3, True)
     assert (row["basis"], row["rounds"], row["wall_s"]) == (FINAL, 20, 12.5)
     assert row["bytes_per_node"] == 40_000_000
-    assert find_best_arms(run, compare_arms(run)) == dict.fromkeys(("node_avg", "avg_model"), "mosaic")
+    winners = find_winners(run, run.arms)
+    assert winners["node_avg"] == winners["avg_model"] == "mosaic"
 
 
 @pytest.mark.slow_repeats
@@ -67,7 +68,8 @@ def test_arms_are_means_over_seeds_with_scipys_interval(tmp_path: Path) -> None:
 )
 def test_which_arm_is_called_best(tmp_path: Path, spec: SyntheticRun, best: set[str]) -> None:
     run = make_run(tmp_path, spec)
-    assert set(find_best_arms(run, compare_arms(run)).values()) == best
+    winners = find_winners(run, run.arms)
+    assert {winners[name] for name in winners.keys() & {"node_avg", "avg_model"}} == best
     assert set(compare_pairs(run)["n"]) == {3}
 
 
@@ -77,7 +79,7 @@ def test_seeds_with_a_final_evaluation_are_not_mixed_with_others(tmp_path: Path)
     assert (el["basis"], el["n"], el["counted"], el["seeds"], el["complete"]) == (FINAL, 2, "1, 2", 3, False)
     seeds = summarize_jobs(run).set_index(["arm", "seed"])
     assert seeds.loc[("el", 3), ["basis", "round"]].tolist() == [LAST_ROUND, 10]
-    assert find_best_arms(run, compare_arms(run)) == {}
+    assert find_winners(run, run.arms) == {}
     assert set(compare_pairs(run)["n"]) == {2}
 
 
@@ -138,7 +140,7 @@ def test_rounding_differences_are_not_significant(tmp_path: Path) -> None:
     run = make_run(
         tmp_path / "b", SyntheticRun(arms=(SyntheticArm(name="a"), SyntheticArm(name="b", level=0.7 + 1e-8)))
     )
-    assert find_best_arms(run, compare_arms(run)) == {}
+    assert find_winners(run, run.arms) == {}
     assert not compare_pairs(run)["separated"].any()
 
 
@@ -215,7 +217,7 @@ def test_two_seeds_are_listed_without_intervals_or_significance(tmp_path: Path) 
     shown, _ = build_paired_table(run)
     assert shown is not None
     assert shown.rows[0][2] == Cell("+4.75, +4.75")
-    assert find_best_arms(run, compare_arms(run)) == {}
+    assert find_winners(run, run.arms) == {}
     headings, rows = build_terminal_table(run)
     assert rows[0][headings.index("node_avg (%)")] == "66.51, 67.51"
     assert not {"±", "*"} & set("".join(map("".join, rows)))

@@ -12,12 +12,11 @@ from hypothesis import strategies as st
 
 from decentral.results.analysis.metrics import (
     aggregate_by_round,
-    average_over_seeds,
     select_curve_rows,
     select_final_rows,
-    sum_traffic,
-    t_interval,
+    select_last_counters,
 )
+from decentral.results.analysis.statistics import average_over_seeds, t_interval
 from decentral.results.plots import figures
 from decentral.results.reading.read import read_run
 from decentral.results.reading.run_data import Run
@@ -124,9 +123,10 @@ def test_curves_use_the_subset_and_final_results_use_the_full_split(run: Run) ->
     assert len(finals) == 2 * 3 * 4
 
 
-def test_traffic_sums_the_last_counters_of_all_nodes(tmp_path: Path) -> None:
+def test_the_last_counters_of_a_failed_job_come_from_its_last_round(tmp_path: Path) -> None:
     spec = SyntheticRun(seeds=(1,), stop={("el", 1): 7}, state="failed")
-    table = sum_traffic(read_run(spec.write(tmp_path / "run"))).set_index("arm")
+    counters = select_last_counters(read_run(spec.write(tmp_path / "run")))
+    table = counters.groupby("arm", observed=True).sum(numeric_only=True)
     assert table.loc["mosaic", "total_bytes"] == 4 * 20 * 2_000_000
     assert table.loc["el", "total_bytes"] == 4 * 7 * 2_000_000
     assert table.loc["el", "made"] == 4 * 42

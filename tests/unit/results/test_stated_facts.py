@@ -105,7 +105,7 @@ def test_histogram_follows_the_steps_of_more_than_three_values(values, bins):
 # Traffic and the network
 
 
-def test_traffic_table_shows_the_differences_that_each_arm_can_know():
+def test_released_traffic_table_shows_the_differences_that_each_arm_can_know():
     counts = [(20, 12, 3, 8, 1, 4e6, 3e6, 1e6), (10, 9, 1, 6, 2, 5e6, 4e6, 1e6)]
     columns = "arm node made sent dropped received replaced made_bytes total_bytes total_meta"
     ends = make_table("end", columns, *[(arm, node, *counts[node]) for arm in "abc" for node in (0, 1)])

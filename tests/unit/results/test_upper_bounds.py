@@ -12,16 +12,15 @@ import pytest
 
 from decentral.launch.plan.study import build_study
 from decentral.results.analysis.compare import compare_arms
-from decentral.results.analysis.quantities import DASH, MINUS
 from decentral.results.analysis.target_times import find_target
-from decentral.results.analysis.winners import find_best_arms
+from decentral.results.analysis.winners import find_winners
 from decentral.results.reading.read import read_run
 from decentral.results.reading.run_data import Run
 from decentral.results.reporting.export import export_decentralizepy
 from decentral.results.reporting.headline import build_headline, describe_final_results, describe_traffic
 from decentral.results.reporting.paper_table import format_paper_table
 from decentral.results.reporting.report import render_report
-from decentral.results.reporting.tables import build_target_table, build_traffic_table
+from decentral.results.reporting.tables import build_outcome_table, build_target_table
 from tests.support.harness import run, write_and_load_experiment
 
 pytestmark = pytest.mark.slow
@@ -77,7 +76,8 @@ def test_adding_centralized_training_changes_no_other_result(
     table, expected = compare_arms(whole), compare_arms(without)
     assert table["node_avg"].idxmin() == table["time_to_target"].idxmin() == 2
     pd.testing.assert_frame_equal(table[:2].drop(columns="arm"), expected.drop(columns="arm"))
-    assert find_best_arms(whole, table) == {"node_avg": "ring", "avg_model": "ring"}
+    winners = find_winners(whole, whole.arms)
+    assert winners["node_avg"] == winners["avg_model"] == "ring"
     assert build_headline(whole).startswith(f"{build_headline(without)} Centralized training is an upper")
     for describe in (describe_traffic, describe_final_results):
         assert describe(whole) == describe(without)
@@ -97,12 +97,12 @@ def test_centralized_training_alone_has_a_target(folder: Path, tmp_path: Path) -
     assert find_target(read_only_arms(folder, tmp_path / "copy", "cen")) is not None
 
 
-def test_traffic_table_has_no_difference_for_jobs_with_a_server(folder: Path) -> None:
-    table = build_traffic_table(read_run(folder))
+def test_messages_of_a_server_count_in_the_table_of_outcomes(folder: Path) -> None:
+    table = build_outcome_table(read_run(folder))
     assert table is not None
-    columns = [table.headings.index(name) for name in ("received", f"sent {MINUS} received")]
-    cells = {row[0].text: [row[column].text for column in columns] for row in table.rows}
-    assert cells == {"ring": ["36", "0"], "fed": ["18", DASH], "cen": [DASH, DASH]}
+    delivered = table.headings.index("delivered")
+    counts = {row[0].text: row[delivered].text for row in table.rows if row[2].text == "messages"}
+    assert (counts["ring"], counts["fed"]) == ("36", "36")  # 18 messages to the server, and 18 from it
 
 
 def test_caption_names_a_tuned_server_link(folder: Path, tmp_path: Path) -> None:

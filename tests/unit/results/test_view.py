@@ -73,6 +73,20 @@ def test_every_metric_is_a_column_and_can_rank_the_arms(folder: Path) -> None:
     assert run.view(metric="accuracy").logs.target == 0.3
 
 
+def test_another_metric_replaces_every_score() -> None:
+    run = make_curve_run({"a": [[0.25, 0.5, 0.75]]})
+    evaluations = run.evaluations.assign(test_loss=4 - 4 * run.evaluations["score"], trained_score=0.9)
+    averages = run.averages.assign(test_loss=[3.0, 1.5, 0.5, 0.5])
+    view = View(metric="loss").apply(replace(run, evaluations=evaluations, averages=averages))
+    (job,) = summarize_jobs(view).to_dict("records")
+    # The two nodes end 1 / 64 below and above an accuracy of 0.75, so their losses are 1 ± 1 / 16.
+    assert (job["node_avg"], job["node_std"], job["worst"]) == (1.0, 1 / 16, 1 + 1 / 16)
+    assert job["node_avg_best"] == 1.0
+    assert job["avg_model"] == 0.5
+    assert view.averages["score"].tolist() == [3.0, 1.5, 0.5, 0.5]
+    assert view.evaluations["trained_score"].isna().all()  # The logs have it only for the primary metric.
+
+
 @pytest.mark.slow
 def test_the_command_keeps_names_as_text_and_the_runs_own_files(
     folder: Path, monkeypatch: pytest.MonkeyPatch

@@ -40,7 +40,7 @@ def run():
     return make_sweep(first + second)
 
 
-def test_each_cell_has_a_winner_with_its_lead_or_says_why_not(run):
+def test_the_released_comparison_gives_each_cell_a_winner_with_its_lead_or_says_why_not(run):
     ends = [(slow - 1) / fast for fast, slow in zip(FIRST_ARM[0], SECOND_ARM[0], strict=True)]
     ends += [slow / (fast - 1) for fast, slow in zip(FIRST_ARM[0], SECOND_ARM[0], strict=True)]
     assert [compare_in_cell(run, cell) for cell in CELLS] == [
@@ -107,15 +107,18 @@ def test_lead_is_over_the_closest_other_arm_with_its_best_hyperparameters():
     assert outcome == Outcome(("One",), f"{geometric_mean([15 / 5, 16 / 4]):.2f}{TIMES}")
 
 
-def test_lead_with_two_seeds_is_marked_as_not_tested():
+def test_two_seeds_are_ranked_without_a_test_of_significance():
     run = make_sweep([("One", CELLS[0], (10, 10)), ("Two", CELLS[0], NEVER[:2]), ("Two", CELLS[1], (5, 5))])
+    standings = rank_cell(run, CELLS[0])
+    assert [(each.arm, each.is_bound) for each in standings] == [("One", False), ("Two", True)]
+    assert standings[1].ratio == pytest.approx(30 / 90**0.5)
+    assert rank_cell(run, CELLS[1]) == "no comparison"
     assert compare_in_cell(run, CELLS[0]) == Outcome(("One",), f"≥ 3.00{TIMES}\n(not tested)")
-    assert compare_in_cell(run, CELLS[1]) == Outcome((), "no comparison")
 
 
 def test_cell_with_an_unfinished_job_is_unknown(run):
     unfinished = replace(run, jobs=(replace(run.jobs[0], state="running"), *run.jobs[1:]))
-    assert compare_in_cell(unfinished, CELLS[0]) == Outcome((), "unknown")
+    assert rank_cell(unfinished, CELLS[0]) == "unknown"
 
 
 def test_map_needs_two_swept_keys_and_two_arms():

@@ -19,7 +19,7 @@ from decentral.launch.plan.compose import compose_job
 from decentral.launch.trainers.local import load_learning
 from decentral.tasks.custom.task import task
 from decentral.tasks.images import Digits
-from decentral.training.backdoor import Trigger, add_backdoor, create_trigger
+from decentral.training.backdoor import Trigger, create_trigger
 from decentral.training.batches import DataSplit
 from decentral.training.engines.batched import BatchedLearner
 from decentral.training.interfaces import Sgd
@@ -85,7 +85,7 @@ def test_every_second_sample_of_an_adversary_has_the_trigger(read_lazily: bool) 
 
     dataset = DataSplit(rows.inputs, rows.labels, read=read if read_lazily else None)
     trigger = require_trigger(rows)
-    poisoned = add_backdoor(dataset, np.array([5, 3, 1]), trigger)
+    poisoned = Poisoning(trigger.poison).apply(dataset, np.array([5, 3, 1]))
     assert len(poisoned) == 3
     inputs, labels = poisoned.read_batch(np.array([2, 1, 0]))
     assert labels.tolist() == [0, 1, 0]

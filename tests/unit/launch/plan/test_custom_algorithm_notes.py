@@ -10,11 +10,10 @@ import pytest
 
 import decentral
 from decentral.errors import ConfigError
-from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import Study, build_study
 from decentral.launch.progress.display import Progress, format_round_range
 from tests.support.gradient_algorithms import MODULE, Pattern
-from tests.support.harness import write_and_load_experiment
+from tests.support.harness import list_note_texts, write_and_load_experiment
 
 EXPERIMENT = """
 name = "notes"
@@ -59,13 +58,13 @@ def test_a_schedule_at_another_speed_gets_a_note(
     steps: str, overrides: list[str], expected: str | None, tmp_path: Path
 ) -> None:
     study = load(tmp_path, format_arms(format_pattern(steps)), "data.name='digits'", *overrides)
-    notes = [note for note in study_notes(study, {}) if "counts steps" in note]
+    notes = [note for note in list_note_texts(study) if "counts steps" in note]
     assert [expected in note for note in notes] == ([] if expected is None else [True])
 
 
 def test_an_algorithm_can_declare_that_it_has_no_graph(tmp_path: Path) -> None:
     arms = format_arms('"dpsgd"', format_pattern("t"), format_pattern("t", f"{__name__}:WithoutGraph"))
-    notes = study_notes(load(tmp_path, arms, "topology='ring'"), {})
+    notes = list_note_texts(load(tmp_path, arms, "topology='ring'"))
     (note,) = (note for note in notes if "uses no topology" in note)
     assert f"{MODULE}:Pattern" in note
     assert "topology: ClassVar[None] = None" in note

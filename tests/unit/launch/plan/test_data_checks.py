@@ -17,14 +17,14 @@ from decentral.errors import ConfigError
 from decentral.launch.experiment.registry import built_in_components
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.plan.data_checks import TRIAL_ROUNDS, check_with_data
-from decentral.launch.plan.dry_run import emulate_first_rounds
-from decentral.launch.plan.notes import study_notes, target_note
+from decentral.launch.plan.dry_run import emulate_trial, make_trial_job
+from decentral.launch.plan.notes import estimate_tcp_effect, target_note
 from decentral.launch.plan.predict import predict
 from decentral.launch.plan.study import Study, build_study, load_study_file, without_training
 from decentral.launch.progress.display import Progress
 from decentral.messages import MessageInfo
 from decentral.network.links import Links
-from tests.support.harness import make_algorithm_arm, run, write_and_load_experiment
+from tests.support.harness import list_note_texts, make_algorithm_arm, run, write_and_load_experiment
 
 DIGITS = """
 name = "t"
@@ -269,17 +269,17 @@ def test_custom_algorithms_are_checked_in_a_trial_run(
 
 @pytest.mark.parametrize("name", built_in_components("algorithm"))
 def test_trial_run_accepts_every_built_in_algorithm(name: str) -> None:
-    emulate_first_rounds(compose_job(make_algorithm_arm(name), 1), TRIAL_ROUNDS, drift=0.01)
+    emulate_trial(make_trial_job(compose_job(make_algorithm_arm(name), 1), TRIAL_ROUNDS, drift=0.01))
 
 
 def test_note_if_models_are_too_large_for_a_trial_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     study = load_digits_study(tmp_path, "algorithm='decentral.nodes.dpsgd:DPsgd'")
-    assert study_notes(study, {}) == []
+    assert list_note_texts(study) == []
     monkeypatch.setattr("decentral.launch.plan.data_checks.MAX_TRIAL_BYTES", 10**5)
     monkeypatch.setattr("decentral.launch.plan.notes.MAX_TRIAL_BYTES", 10**5)
-    (note,) = study_notes(study, {})
+    (note,) = list_note_texts(study)
     assert note.endswith("the models of 40 nodes need more than 100 kB; validate it with fewer nodes")
 
 
@@ -343,7 +343,7 @@ def test_built_in_models_need_no_trial_run(tmp_path: Path, monkeypatch: pytest.M
 def test_note_if_jobs_are_too_short_or_the_learning_rate_is_zero(
     tmp_path: Path, overrides: list[str], expected: list[str]
 ) -> None:
-    actual = study_notes(load_digits_study(tmp_path, *overrides), {})
+    actual = list_note_texts(load_digits_study(tmp_path, *overrides))
     assert len(actual) == len(expected)
     assert all(note.startswith(start) for note, start in zip(actual, expected, strict=True))
 
@@ -379,7 +379,7 @@ def test_note_if_the_round_limit_ends_arms_at_very_different_times(
     study = build_study(write_and_load_experiment(tmp_path, SLOW + arms, override))
     expected = 'arm "swift" ends after about 0.2 s and arm "dpsgd" ends after about 4.2 s of emulated time'
     advice = "to compare them at the same time, replace run.max_rounds with run.time_limit_s = 4.2"
-    time_notes = [note for note in study_notes(study, {}) if "emulated time" in note]
+    time_notes = [note for note in list_note_texts(study) if "emulated time" in note]
     assert time_notes == [f"run.max_rounds = 10: {expected}; {advice}"] * noted
     if noted:
         predictions = predict(build_study(without_training(study.experiment)).jobs, 10, Progress())
@@ -396,13 +396,19 @@ def test_note_estimates_the_round_time_with_tcp(tmp_path: Path, concurrency: int
     study = load_digits_study(
         tmp_path, f"network={{name='star', latency_ms=25.0, concurrency={concurrency}}}"
     )
-    (note,) = study_notes(study, {})
+    (note,) = estimate_tcp_effect(study.first_jobs)
     assert note.startswith("network.tcp = false: ")
     assert re.findall(r"([\d.]+) s\b", note) == [str(expected_s), "0.0066"]
     assert (
-        study_notes(load_digits_study(tmp_path, "network={name='star', latency_ms=25.0, tcp=true}"), {}) == []
+        estimate_tcp_effect(
+            load_digits_study(tmp_path, "network={name='star', latency_ms=25.0, tcp=true}").first_jobs
+        )
+        == []
     )
-    assert study_notes(load_digits_study(tmp_path, "network={name='star', latency_ms=0.1}"), {}) == []
+    assert (
+        estimate_tcp_effect(load_digits_study(tmp_path, "network={name='star', latency_ms=0.1}").first_jobs)
+        == []
+    )
     world = study.jobs[0].world
     over_tcp = replace(world.network, settings=replace(world.network.settings, tcp=True))
     links, nbytes = Links(over_tcp), 4 * world.outline.parameters
@@ -416,7 +422,7 @@ def test_small_fragments_do_not_wait_in_the_estimate_for_tcp(tmp_path: Path) -> 
     """Each fragment goes to two random nodes, so no connection needs more than its initial window."""
     network = "network={name='star', latency_ms=25.0}"
     mosaic = "algorithm=mosaic", "fragments.count=16", "topology={name='regular', degree=2, dynamic=true}"
-    assert study_notes(load_digits_study(tmp_path, network, "nodes=16", *mosaic), {}) == []
+    assert estimate_tcp_effect(load_digits_study(tmp_path, network, "nodes=16", *mosaic).first_jobs) == []
 
 
 @pytest.mark.parametrize(
@@ -436,15 +442,22 @@ def test_note_if_the_download_bandwidths_of_a_file_are_ignored(
         'network.contention = "uplink": the download bandwidths in rates.json have no effect; to use them, '
         'set it to "both"'
     )
-    assert study_notes(load_digits_study(tmp_path, network), {}) == [expected] * is_noted
+    assert list_note_texts(load_digits_study(tmp_path, network)) == [expected] * is_noted
 
 
 def test_tcp_note_considers_the_whole_timeline(tmp_path: Path) -> None:
     fast, slow = "network={name='star', latency_ms=0.1}", "network={name='star', latency_ms=25.0}"
-    (constant_note,) = study_notes(load_digits_study(tmp_path, slow), {})
+    (constant_note,) = estimate_tcp_effect(load_digits_study(tmp_path, slow).first_jobs)
     later = load_digits_study(tmp_path, fast, "timeline=[{from_s=0.05, latency_factor=250.0}]")
-    assert study_notes(later, {}) == [constant_note.replace("with TCP", "from 0.05 s on, with TCP")]
-    assert study_notes(load_digits_study(tmp_path, slow, "timeline=[{from_s=0.0, latency_ms=0.1}]"), {}) == []
+    assert estimate_tcp_effect(later.first_jobs) == [
+        constant_note.replace("with TCP", "from 0.05 s on, with TCP")
+    ]
+    assert (
+        estimate_tcp_effect(
+            load_digits_study(tmp_path, slow, "timeline=[{from_s=0.0, latency_ms=0.1}]").first_jobs
+        )
+        == []
+    )
 
 
 def test_note_if_a_custom_algorithm_ignores_the_shared_topology(tmp_path: Path) -> None:
@@ -453,7 +466,7 @@ def test_note_if_a_custom_algorithm_ignores_the_shared_topology(tmp_path: Path) 
     expected = 'node.peers contains all other nodes, but arm "ring"'
     assert any(
         expected in note
-        for note in study_notes(build_study(write_and_load_experiment(tmp_path, SLOW + custom + other)), {})
+        for note in list_note_texts(build_study(write_and_load_experiment(tmp_path, SLOW + custom + other)))
     )
 
 
@@ -475,7 +488,7 @@ def test_notes_explain_how_input_files_were_interpreted(tmp_path: Path) -> None:
     )
     overrides = [f"network={{name='file', path='{tmp_path}/lat.csv', tcp=true}}", "nodes=2"]
     overrides += [f"topology={{name='edges', path='{tmp_path}/graph.json'}}"]
-    assert study_notes(load_digits_study(tmp_path, *overrides), {}) == [
+    assert list_note_texts(load_digits_study(tmp_path, *overrides)) == [
         "topology: 1 of 1 edges have only one direction in the file, but are used in both directions",
         "network: latency_ms was read from the matrix in lat.csv",
     ]
@@ -532,7 +545,7 @@ def test_arms_that_will_give_the_same_models_are_noted(
     tables = [f"[[arm]]\nname = '{name}'\n{arm}\n" for name, arm in zip("ab", arms, strict=True)]
     study = build_study(write_and_load_experiment(tmp_path, f"{EQUIVALENCE_BASE}{shared}\n{''.join(tables)}"))
     expected = f'arms "a" and "b" are equivalent and will produce the same models: {note}'
-    notes = [each for each in study_notes(study, {}) if "fragments.count is 1" not in each]
+    notes = [each for each in list_note_texts(study) if "fragments.count is 1" not in each]
     assert [each for each in notes if "average over" not in each] == ([expected] if note else [])
     first, second = (run(arm, tmp_path / arm.slug).models for arm in study.experiment.arms)
     assert np.allclose(first, second, rtol=1e-5, atol=1e-5) == (note is not None)
@@ -563,7 +576,7 @@ def test_note_if_arms_average_over_the_same_neighbors(tmp_path: Path, arms: list
     text = EQUIVALENCE_BASE.replace("time_limit_s = 48.0", "max_rounds = 6") + "".join(tables)
     study = build_study(write_and_load_experiment(tmp_path, text))
     expected = 'arms "a" and "b" average over the same neighbors'
-    assert [note[: len(expected)] for note in study_notes(study, {})] == [expected] * noted
+    assert [note[: len(expected)] for note in list_note_texts(study)] == [expected] * noted
     first, second = (run(arm, tmp_path / arm.slug).models for arm in study.experiment.arms)
     assert np.allclose(first, second, rtol=1e-5, atol=1e-5) == noted
 
@@ -573,7 +586,7 @@ def test_a_sweep_gets_one_note_about_the_same_neighbors(tmp_path: Path) -> None:
     text += '[sweep]\n"train.lr" = [0.1, 0.2, 0.3]\n'
     text += f"[[arm]]\nname = 'a'\n{EL}\n{RING}\n"
     text += f"[[arm]]\nname = 'b'\n{MOSAIC}\n{RING}\nfragments.count = 2\n"
-    notes = study_notes(build_study(write_and_load_experiment(tmp_path, text)), {})
+    notes = list_note_texts(build_study(write_and_load_experiment(tmp_path, text)))
     (note,) = (note for note in notes if "the same neighbors" in note)
     assert note.endswith("the experiment has 3 such groups of arms")
 
@@ -582,8 +595,8 @@ def test_a_sweep_gets_one_note_about_the_same_neighbors(tmp_path: Path) -> None:
     ("arm", "noted"), [(MOSAIC, True), (f"{MOSAIC}\nfragments.count = 1", False), (EL, False)]
 )
 def test_note_if_mosaic_defaults_to_a_single_fragment(tmp_path: Path, arm: str, noted: bool) -> None:
-    actual = study_notes(
-        build_study(write_and_load_experiment(tmp_path, f"{EQUIVALENCE_BASE}{RING}\n{arm}\n")), {}
+    actual = list_note_texts(
+        build_study(write_and_load_experiment(tmp_path, f"{EQUIVALENCE_BASE}{RING}\n{arm}\n"))
     )
     assert [note.partition(":")[0] for note in actual] == ["fragments.count = 1"] * noted
 

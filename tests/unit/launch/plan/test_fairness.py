@@ -14,14 +14,13 @@ from decentral.launch.experiment.document import built_in_experiments, read_expe
 from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.compose import SharedCache, compose_job
 from decentral.launch.plan.fairness import describe_unequal_jobs
-from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.shared_compute import share_compute_times
 from decentral.launch.plan.study import build_study
 from decentral.results.analysis.fairness import describe_unequal_conditions
 from decentral.results.notebook import Results
 from decentral.results.reading.read import read_run
 from decentral.results.reporting.report import render_report
-from tests.support.harness import write_and_load_experiment
+from tests.support.harness import list_note_texts, write_and_load_experiment
 from tests.support.paths import ROOT
 
 EXPERIMENT = """
@@ -146,7 +145,7 @@ def test_a_graph_that_no_arm_uses_gets_a_note(tmp_path: Path) -> None:
             "data.partition=iid",
         )
     )
-    assert any("no arm uses this graph" in note for note in study_notes(study, {}))
+    assert any("no arm uses this graph" in note for note in list_note_texts(study))
 
 
 @pytest.mark.parametrize("name", built_in_experiments())

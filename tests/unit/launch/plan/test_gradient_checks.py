@@ -10,11 +10,10 @@ import pytest
 
 from decentral.errors import ConfigError
 from decentral.launch.plan.data_checks import check_with_data
-from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import Study, build_study
 from decentral.topology.graphs import UndirectedGraph
 from tests.support.gradient_algorithms import MODULE, make_arm
-from tests.support.harness import run_for_outcome, write_and_load_experiment
+from tests.support.harness import list_note_texts, run_for_outcome, write_and_load_experiment
 
 EXPERIMENT = f"""
 name = "checks"
@@ -99,7 +98,7 @@ def test_a_learner_without_the_needed_method_is_named(steps: str, method: str, t
 def test_optimizer_settings_without_effect_get_a_warning(
     steps: str, overrides: list[str], expected: str | None, tmp_path: Path
 ) -> None:
-    notes = [note for note in study_notes(load(tmp_path, steps, *overrides), {}) if "no effect" in note]
+    notes = [note for note in list_note_texts(load(tmp_path, steps, *overrides)) if "no effect" in note]
     assert [expected in note for note in notes] == ([] if expected is None else [True])
 
 

@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import build_study
-from tests.support.harness import write_and_load_experiment
+from tests.support.harness import list_note_texts, write_and_load_experiment
 
 BASE = """
 name = "idle"
@@ -22,7 +21,7 @@ run.time_limit_s = 20.0
 
 
 def find_noted_keys(folder: Path, text: str) -> list[str]:
-    notes = study_notes(build_study(write_and_load_experiment(folder, BASE + text)), {})
+    notes = list_note_texts(build_study(write_and_load_experiment(folder, BASE + text)))
     return [note.partition(" = ")[0] for note in notes if "no effect" in note]
 
 
@@ -70,5 +69,5 @@ def test_threads_need_a_torch_module_on_a_cpu(
     overrides: list[str], reason: str | None, tmp_path: Path
 ) -> None:
     study = build_study(write_and_load_experiment(tmp_path, BASE, "train.threads=2", *overrides))
-    notes = [note for note in study_notes(study, {}) if note.startswith("train.threads = 2")]
+    notes = [note for note in list_note_texts(study) if note.startswith("train.threads = 2")]
     assert [note.partition("because ")[2].partition(";")[0] for note in notes] == ([reason] if reason else [])

@@ -1,0 +1,117 @@
+"""The formats of a run folder's ``manifest.json`` and ``resolved.json``.
+
+Any key may be missing, because an older release did not write it or because the file is damaged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal, TypedDict, cast
+
+from decentral.files.event_log import read_json
+
+
+class JobEntry(TypedDict, total=False):
+    """One job in the manifest. ``Job`` and ``Outcome`` (launch/run_folder/manifest.py) explain its fields."""
+
+    arm: str
+    seed: int
+    folder: str  # relative to the run folder
+    state: str
+    cause: str | None
+    host_failed: bool
+    wall_s: float | None
+    stalls: list[Mapping[str, Any]]
+    restarts: list[dict[str, Any]]
+    lost: list[dict[str, Any]]
+    engine: str | None
+    compiled: bool
+    training: Mapping[str, Mapping[str, Any]]
+    placement: Mapping[str, str] | None
+    devices: Mapping[str, str] | None
+    data_fingerprint: str | None
+    identity: str | None
+    taken_from: str | None  # the folder of the job whose results were reused
+    checksum: str | None
+    late_files: int
+    checkpoint: dict[str, Any] | None  # only in a resume's list of jobs: where the job has continued
+
+
+class SessionEntry(TypedDict, total=False):
+    """What is recorded at the start of a run, and again at each resume."""
+
+    command: list[str]
+    started_utc: str
+    versions: dict[str, str]
+    git: dict[str, Any] | None
+    hosts: list[dict[str, Any]]
+    jobs: list[JobEntry]
+    warnings: list[str]  # what has changed since the start
+    before_s: float  # the wall-clock time of the earlier sessions
+
+
+class CodeVersions(TypedDict):
+    """The earlier versions of the user's code, and the versions of each job with their first rounds."""
+
+    earlier: list[dict[str, Any]]
+    jobs: dict[str, list[list[int]]]
+
+
+class ManifestRecord(SessionEntry, total=False):
+    """The contents of ``manifest.json``: how the run was started, and how far each job has come."""
+
+    v: int
+    name: str
+    launcher: dict[str, Any] | None
+    executor: Literal["processes", "inline"]
+    clock: str
+    state: str
+    cause: str | None
+    exit_code: int | None
+    ended_utc: str | None
+    distrust: Sequence[str]
+    resumed: list[SessionEntry]
+    resume_options: list[str]
+    notes: list[str]
+    spectral_gap: str | None
+    reuse: bool
+    overrides: Sequence[str] | None
+    settings: dict[str, str]  # the checksums of the files with the settings
+    data: dict[str, list[str]]  # the checksums of each task's samples
+    files: dict[str, dict[str, str]]  # the copy and the checksum of each input file
+    modules: dict[str, dict[str, Any]]  # the folder and the hash of each of the user's modules
+    code: dict[str, Any]  # the fields of ``UserCode``
+    code_versions: CodeVersions
+    edited_files: list[str]
+    extends: str
+    repeats: dict[str, Any]
+
+
+class ResolvedRecord(TypedDict, total=False):
+    """The contents of ``resolved.json``. ``Experiment`` (launch/experiment/schema.py) explains its fields."""
+
+    name: str
+    description: str
+    seeds: list[int]
+    target: float | None
+    arms: list[dict[str, Any]]
+    sweep: dict[str, Any]
+    tune: dict[str, Any] | None
+    variants: dict[str, dict[str, Any]]
+    ignored_topologies: dict[str, str]
+
+
+def read_manifest(run: Path) -> ManifestRecord:
+    """Return the manifest of the run folder ``run``. It is empty if the file is missing or damaged."""
+    return cast(ManifestRecord, read_json(run / "manifest.json"))
+
+
+def get_code_history(manifest: ManifestRecord) -> CodeVersions:
+    """Return the earlier versions of the user's code. There are none unless a resume has taken edits."""
+    return manifest.get("code_versions") or {"earlier": [], "jobs": {}}
+
+
+def read_resolved(run: Path) -> ResolvedRecord:
+    """Return the settings of the run folder ``run``. They are empty if the file is missing or damaged."""
+    return cast(ResolvedRecord, read_json(run / "resolved.json"))
