@@ -15,14 +15,13 @@ import dis
 import gc
 import hashlib
 import io
-import os
 import sys
 import threading
 import warnings
 import weakref
 import zlib
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import PurePath
@@ -53,14 +52,17 @@ class UnreadableError(Exception):
 
 
 def content_digest(
-    objects: Mapping[str, object], aliases: Mapping[str, str] | None = None, *, ignores_paths: bool = False
+    objects: Mapping[str, object],
+    aliases: Mapping[str, str] | None = None,
+    *,
+    simplify: Callable[[Any], Any] | None = None,
 ) -> str:
     """Return a digest of the contents of ``objects`` that is the same in every process.
 
     Args:
         objects: the objects to hash, each under a name that is used in error messages.
         aliases: replacements for strings and paths. For example, a file's checksum can replace its path.
-        ignores_paths: whether all absolute paths count as equal.
+        simplify: returns what to hash in place of each part, so that unimportant differences do not count.
 
     Raises:
         UnreadableError: the contents of an object, such as an open database, cannot be read.
@@ -74,10 +76,10 @@ def content_digest(
         warnings.simplefilter("ignore")
         while stack:
             where, values = stack[-1]
-            for value in values:
+            for value in values if simplify is None else map(simplify, values):
                 kind = type(value)  # a proxy may misreport its __class__, so isinstance is avoided
                 if kind is str or issubclass(kind, PurePath):
-                    text = "/" if ignores_paths and os.path.isabs(value) else str(value)
+                    text = str(value)
                     digest.update(ascii(aliases.get(text, text)).encode())
                 elif value is None or kind in (bool, float, complex):
                     digest.update(b"%a," % (value,))

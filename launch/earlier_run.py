@@ -118,11 +118,14 @@ def check_script(code: UserCode | None, arms: Sequence[Arm], display: Progress) 
         if key not in code.digests:
             cause = "the run started with other versions"
             display.show(Note.warning(f"{name} may lack values that {code.script} had set, because {cause}"))
-        elif digest != code.digests[key]:
+        elif digest.split()[0] != code.digests[key].split()[0]:
             raise ConfigError(
                 f"the run cannot be resumed or repeated, because {name} uses a value that differs from the "
                 f"one that {code.script} had set; {ADVICE}"
             )
+        elif digest != code.digests[key]:
+            text = f"{name} can read a text or a date that differs from the one that {code.script} had set"
+            display.show(Note.warning(f"{text}. If it is more than a label, start a new run"))
 
 
 def list_resume_warnings(manifest: ManifestRecord, experiment: Experiment, code: RunCode | None) -> list[str]:

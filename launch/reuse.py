@@ -16,7 +16,9 @@ import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from pathlib import Path
+from datetime import date
+from pathlib import Path, PurePath
+from types import CodeType
 from typing import Any, NamedTuple
 
 from decentral import __version__
@@ -204,10 +206,10 @@ def _custom_objects(arm: Arm) -> dict[str, object]:
 
 
 def digest_script_objects(arms: Sequence[Arm], code: UserCode) -> dict[str, str]:
-    """Return a digest of each class of ``arms`` that a script defines, with the values that the class uses.
+    """Return two digests of the values that each class of ``arms`` from a script uses, joined by a space.
 
-    Each key names the class and the installed versions, on which the digest depends. A task's samples are
-    left out, because each job has a fingerprint of them.
+    The first digest leaves out text and dates, which often label a run. Each key names the class and the
+    installed versions, on which the digests depend. A task's samples have their own fingerprint.
     """
     versions = _hash([__version__, software_versions(), find_package_versions(code.packages)])
     tasks = getattr(sys.modules.get("decentral.tasks.custom.task"), "task_arguments", {})
@@ -216,11 +218,24 @@ def digest_script_objects(arms: Sequence[Arm], code: UserCode) -> dict[str, str]
     for name, value in objects.items():
         parts = {**tasks[value], **dict.fromkeys(_SAMPLES)} if value in tasks else {name: value}
         try:
-            digest = content_digest(parts, ignores_paths=True)
+            digest = " ".join(content_digest(parts, simplify=each) for each in (_drop_labels, _drop_code))
         except UnreadableError:
             digest = "unreadable"
         digests[f"{name.partition(':')[2]} {versions}"] = digest
     return digests
+
+
+def _drop_code(value: Any) -> Any:
+    """Replace what differs between a script and its extract: bytecode, shared tuples and absolute paths."""
+    kind = type(value)
+    if kind is CodeType or (issubclass(kind, str | PurePath) and os.path.isabs(value)):
+        return None
+    return list(value) if kind is tuple else value
+
+
+def _drop_labels(value: Any) -> Any:
+    is_unix_time = type(value) in (int, float) and 1.5e9 < value < 4e9
+    return None if is_unix_time or issubclass(type(value), str | PurePath | date) else _drop_code(value)
 
 
 def hash_code(arm: Arm) -> str:

@@ -90,6 +90,20 @@ def test_a_value_that_is_not_restored_causes_a_refusal(tmp_path: Path) -> None:
     assert "move the definition to a module" in extend(tmp_path, run, code=2)
 
 
+def test_a_date_in_the_settings_causes_only_a_warning(tmp_path: Path) -> None:
+    top = "import time\nCONFIG.update(name=f'run-{time.time_ns()}', started=time.time())"
+    assert "If it is more than a label" in extend(tmp_path, run_script(tmp_path, top=top))
+    assert read_scales(tmp_path) == [1.0] * 6
+
+
+def test_calls_of_imported_modules_do_not_prevent_a_resume(tmp_path: Path) -> None:
+    """Python compiles ``math.sqrt(...)`` differently if it sees the import, and shares equal constants."""
+    top = "import math\nclass Options:\n    scale = property(lambda _: math.sqrt(max((1, 4))))\n"
+    top += "    shape = (1, 4)\nSHAPE = (1, 4)\noptions = Options()\nCONFIG['shape'] = SHAPE"
+    assert "had set" not in extend(tmp_path, run_script(tmp_path, top=top))
+    assert read_scales(tmp_path) == [2.0] * 6
+
+
 def test_no_resume_command_is_printed_for_a_run_that_cannot_be_resumed(tmp_path: Path) -> None:
     run = run_script(tmp_path, "options.function = lambda: 0")
     path = run / "manifest.json"
