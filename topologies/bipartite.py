@@ -40,6 +40,19 @@ class Bipartite(UndirectedGraph):
         """Return whether node ``i`` starts exchanges (active) or responds to them (passive)."""
         return "active" if i in self._active else "passive"
 
+    def find_opposite(self, i: int) -> int:
+        """Return the node that has the same rank on the other side as node ``i`` has on its own side.
+
+        All nodes of a side have the same neighbors. They avoid each other if each one starts to send there.
+        """
+        return self._opposites[i]
+
+    @cached_property
+    def _opposites(self) -> dict[int, int]:
+        active = sorted(self._active)
+        passive = [i for i in range(self.n) if i not in self._active]
+        return dict(zip(active + passive, passive + active, strict=True))
+
     def targets(self, i: int, t: int, k: int) -> tuple[int, ...]:
         """Return all passive nodes if node ``i`` is active, and all active nodes if it is passive.
 

@@ -262,8 +262,8 @@ class NetworkModel:
     def staggers_receivers(self) -> bool:
         """Whether nodes avoid sending to the same receiver first, because its link could be a bottleneck."""
         limits_downloads = self.settings.contention == "both" and bool(np.isfinite(self.downlink_bps).any())
-        has_order = self.settings.concurrency != "all"
-        return (limits_downloads or self.real) and has_order and not self.legacy_sending
+        can_collide = self.settings.concurrency != "all" and self.settings.incoming != 1
+        return (limits_downloads or self.real) and can_collide and not self.legacy_sending
 
     @cached_property
     def link_owner(self) -> NDArray[np.int64]:

@@ -58,6 +58,7 @@ class OutQueue:
         d: The number of model parameters, which determines the maximum message size.
         copies_messages: Whether to send copies, because the algorithm may write to a message later.
         staggers_receivers: Whether ``stagger`` changes the order of messages.
+        first_receiver: The ID with which ``stagger`` starts. The default is the next ID after the node's.
     """
 
     def __init__(
@@ -70,8 +71,10 @@ class OutQueue:
         d: int = 0,
         copies_messages: bool = False,
         staggers_receivers: bool = False,
+        first_receiver: int | None = None,
     ) -> None:
         self._staggers_receivers = staggers_receivers
+        self._first_receiver = node + 1 if first_receiver is None else first_receiver
         self._communicator = communicator
         self._traffic = traffic
         self._node = node
@@ -126,8 +129,8 @@ class OutQueue:
     def stagger(self, items: Iterable[Outgoing]) -> list[Outgoing]:
         """Return ``items`` in an order in which not all nodes send to the same receiver first.
 
-        If the receivers of a fragment are listed in ascending order, they start with the next ID after this
-        node's. Other orders are kept. The order changes only if download bandwidth is limited or real.
+        If the receivers of a fragment are listed in ascending order, they start with ``first_receiver``.
+        Other orders are kept. The order changes only if download bandwidth is limited or real.
         """
         outgoing = list(items)
         if not self._staggers_receivers:
@@ -138,7 +141,7 @@ class OutQueue:
         for places in positions.values():
             pairs = [outgoing[place] for place in places]
             if all(earlier[0] <= later[0] for earlier, later in pairwise(pairs)):
-                pairs.sort(key=lambda pair: pair[0] < self._node)
+                pairs.sort(key=lambda pair: pair[0] < self._first_receiver)
                 for place, pair in zip(places, pairs, strict=True):
                     outgoing[place] = pair
         return outgoing

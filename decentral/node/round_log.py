@@ -19,13 +19,14 @@ class RoundLog:
         node_log: Writes the node's log.
         clock: Provides the node's round and its times.
         has_staleness: Whether received messages can be stale.
-        round_ns: The training time per round of a node with normal speed, which is the unit of staleness.
-            It is None on a server, which counts its own rounds since the round of the message.
+        round_ns: The training time per round of a node with normal speed. Together with the round's pauses,
+            it is the unit of staleness. It is None on a server, which counts its own rounds.
         now: Returns the node's time in nanoseconds.
         counts_bytes: Whether the node is an evaluated server, which logs the bytes that it has received.
 
     Attributes:
         fields: The fields that the algorithm has recorded in the current round.
+        paused_ns: The time that the algorithm has asked to wait in the current round.
         received_bytes: The bytes that an evaluated server has received, for the traffic to the target.
         unused_count: The number of messages that the algorithm has taken since it last aggregated.
         unused_round_sum: The sum of the rounds in which these messages were created.
@@ -55,6 +56,7 @@ class RoundLog:
     def start_round(self) -> None:
         """Forget the values of the previous round."""
         self.fields: dict[str, Value] = {}
+        self.paused_ns = 0
         self._staleness: list[float] = []
         self._applied_staleness: list[float] = []  # It counts only if no update has reported a staleness.
 
@@ -94,6 +96,8 @@ class RoundLog:
         if self.counts_bytes:
             self.fields["received_bytes"] = self.received_bytes
         staleness = self._staleness or self._applied_staleness
+        if self.paused_ns and self._round_ns:
+            staleness = [age * self._round_ns / (self._round_ns + self.paused_ns) for age in staleness]
         self._node_log.log_round(
             self._clock.round,
             train_ns=self._clock.train_ns,

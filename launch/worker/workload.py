@@ -55,6 +55,7 @@ from decentral.node.queues import Counters
 from decentral.node.round_schedule import Schedule, TimeIsUp
 from decentral.node.stoppable_communicator import StoppableCommunicator
 from decentral.tasks.synthetic import UntrainedLearner
+from decentral.topologies.bipartite import Bipartite
 from decentral.training.function_calls import FunctionHost
 from decentral.training.interfaces import FLOAT_BYTES, Learner, LoadedTask
 
@@ -363,6 +364,7 @@ def build_participant(
             decode=traits.models_in,
             report=communicator.observe,
         )
+    graph = getattr(algorithm, "topology", None)
     new_node = Node(
         id=node,
         n=world.nodes,
@@ -404,6 +406,7 @@ def build_participant(
         untrained=workload.untrained,
         sends_any_time=is_custom,
         staggers_receivers=world.network.staggers_receivers,
+        first_receiver=graph.find_opposite(node) if isinstance(graph, Bipartite) and not is_server else None,
         copies_messages=not read_traits(algorithm).only_reads_messages,
         allocate=allocate,
         functions=_build_functions(workload, node, learner),

@@ -128,6 +128,13 @@ def test_staleness_is_the_time_since_a_message_was_created(tmp_path):
     assert fast[:10] == pytest.approx([1, 2, 3, 4, 1, 2, 3, 4, 1, 2])
 
 
+def test_a_round_includes_the_timeout_in_the_unit_of_staleness(tmp_path):
+    """A model is created after 1 s of training, and is averaged 3 s later, at the end of its round."""
+    tables = {"topology": {"name": "complete"}, "compute": {"time_per_round": 1.0}, "run": {"max_rounds": 3}}
+    logged = run(make_arm("epidemic_timeout", {"timeout_s": 3.0}, **tables), tmp_path)
+    assert logged.column("round", "staleness") == [pytest.approx([0.75] * 3)] * 2
+
+
 @pytest.mark.slow
 def test_the_results_have_the_last_round_and_the_attack_success(tmp_path):
     experiment = {

@@ -20,12 +20,12 @@ WITH_GRAPH = [
 ]
 
 
-def run_on_complete_graph(folder, algorithm, network=LIMITED, **run_settings):
+def run_on_complete_graph(folder, algorithm, network=LIMITED, graph="complete", nodes=NODES, **run_settings):
     settings = make_algorithm_arm(
         algorithm,
-        nodes=NODES,
+        nodes=nodes,
         round_s=0.576,
-        topology={"name": "complete"},
+        topology={"name": graph},
         data={"name": "quadratic", "settings": {"d": VALUES}, "partition": {"name": "iid"}},
         network={"name": "star", "settings": network},
         run={"max_rounds": 1, **run_settings},
@@ -46,6 +46,19 @@ def test_a_round_on_a_complete_graph_keeps_all_links_busy(algorithm, tmp_path):
     result = run_on_complete_graph(tmp_path, algorithm)
     round_s = max(max(times) for times in result.column("end", "time_s"))
     assert round_s == pytest.approx(0.576 + 9 * 352 * 8 / 10e3, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("graph", "incoming", "messages"),
+    [("bipartite", "all", 4), ("complete", 1, 7)],
+    ids=["bipartite", "incoming"],
+)
+def test_no_link_is_idle_on_a_bipartite_graph_or_with_a_limit_on_receiving(
+    graph, incoming, messages, tmp_path
+):
+    result = run_on_complete_graph(tmp_path, "dpsgd", LIMITED | {"incoming": incoming}, graph, nodes=8)
+    round_s = max(max(times) for times in result.column("end", "time_s"))
+    assert round_s == pytest.approx(0.576 + messages * 352 * 8 / 10e3, rel=1e-3)
 
 
 @pytest.mark.slow
