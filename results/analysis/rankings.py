@@ -95,14 +95,17 @@ def rank_cell(run: Run, cell: Mapping[str, Any]) -> list[Standing] | str:
 
 
 def rank_times(times: Mapping[str, Floats], methods: Mapping[str, str]) -> list[Standing]:
-    """Rank the arms by the bounds on their variants' ``times``. Some variant must have finite bounds."""
+    """Rank the arms by the bounds on their variants' ``times``. Some variant must have finite bounds.
+
+    Variants that missed the target with some seed come last, because their jobs may have ended early.
+    """
     means = {name: _average_time(bounds) for name, bounds in times.items()}
     missed = {name for name, bounds in times.items() if np.isinf(bounds).any()}
     fastest = min((name for name in times if name not in missed), key=means.__getitem__)
     rivals = statistics.list_unbeaten_rivals(times, fastest, statistics.costs_less, methods)
     unbeaten = {methods[name] for name in (fastest, *rivals)}
     standings: dict[str, Standing] = {}
-    for name in sorted(times, key=lambda name: (name != fastest, means[name])):
+    for name in sorted(times, key=lambda name: (name in missed, means[name])):
         arm = methods[name]
         ratio = means[name] / means[fastest]
         standings.setdefault(arm, Standing(arm, name, ratio, name in missed, arm in unbeaten))
@@ -136,15 +139,22 @@ def describe_ranking(run: Run, goal: str) -> str:
         return ""
     standings = {arm: [each for cell in ranked for each in cell if each.arm == arm] for arm in arms}
     means = {arm: math.exp(fmean(math.log(each.ratio) for each in standings[arm])) for arm in arms}
-    clauses = [
-        f"{arm} {format_ratio(means[arm], is_bound=any(each.is_bound for each in standings[arm]))}"
-        for arm in sorted(means, key=means.__getitem__)
-    ]
+    misses = {arm: sum(each.is_bound for each in standings[arm]) for arm in arms}
+    order = sorted(arms, key=lambda arm: (misses[arm] > 0, means[arm]))
+    clauses = [_describe_mean(arm, means[arm], misses[arm]) for arm in order]
     scope = "the" if len(ranked) == len(cells) else f"{len(ranked)} of the"
     return (
         f"Time to {goal}, relative to the fastest arm: {join_with_and(clauses)} (geometric means over "
         f"{scope} {len(cells)} cells of the map). {_describe_wins(run, ranked)}"
     )
+
+
+def _describe_mean(arm: str, ratio: float, misses: int) -> str:
+    """Describe the mean ratio of an arm that missed the target with some seed in ``misses`` cells."""
+    if not misses:
+        return f"{arm} {ratio:.2f}"
+    bound = f" {format_ratio(ratio, is_bound=True)}" if 1 <= ratio < math.inf else ""
+    return f"{arm}{bound} with missed targets in {misses} {'cell' if misses == 1 else 'cells'}"
 
 
 def _describe_wins(run: Run, cells: Sequence[Sequence[Standing]]) -> str:

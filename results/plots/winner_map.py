@@ -186,13 +186,14 @@ class _Cell(NamedTuple):
         for rank, standing in enumerate(standings):
             style = styles[standing.arm]
             y = top + (rank + 0.5) * line_height
-            length = _FILL / max(1.0, standing.ratio)
+            ended_early = standing.is_bound and standing.ratio < 1  # Such a lower bound says nothing.
+            length = 0.0 if ended_early else _FILL / max(1.0, standing.ratio)
             self.axes.barh(y, length, 0.92 * line_height, left, color=style.color, alpha=_TINT, lw=0)
             weight = "bold" if standing.is_unbeaten else "normal"
             ratio = rankings.format_ratio(standing.ratio, is_bound=standing.is_bound)
             self._write(left + 0.01, y, style.label, weight=weight)
-            if math.isinf(standing.ratio):
-                self._write(right - 0.01, y, ratio, ha="right")
+            if ended_early or math.isinf(standing.ratio):
+                self._write(right - 0.01, y, "missed" if ended_early else ratio, ha="right")
                 continue
             self._write(right - self.traffic_width, y, ratio + _TIMES, ha="right", weight=weight)
             self._write(right - 0.01, y, _format_traffic(traffic.get(standing.variant)), ha="right")

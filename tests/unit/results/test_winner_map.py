@@ -127,11 +127,25 @@ def test_map_needs_two_swept_keys_and_two_arms():
     assert plot_winner_map(make_sweep([("One", cell, NEVER) for cell in CELLS])) is None
 
 
+def test_an_arm_whose_short_jobs_miss_the_target_comes_last():
+    resolved = {"sweep": SWEEP, "variants": {}, "arms": [], "seeds": [1, 2, 3], "target": 0.5}
+    curves = {}
+    for name, (arm, cell) in zip(ARM_NAMES, product(["Short", "Long"], CELLS), strict=False):
+        resolved["variants"][name] = {"arm": arm, "values": cell}
+        resolved["arms"].append({"name": name, "algorithm": {"name": arm}})
+        curves[name] = [[0.2] * 3 if arm == "Short" else [0.2] * 20 + [0.7]] * 3
+    run = make_curve_run(curves, resolved=resolved)
+    assert "fastest arm: Long 1.00 and Short with missed targets in 4 cells (" in build_headline(run)
+    texts = [text.get_text() for text in plot_winner_map(run).axes[0].texts]
+    assert texts.count("missed") == 4
+    assert not any("≥" in text for text in texts)
+
+
 def test_the_verdict_ranks_the_quantity_of_the_map_and_names_the_other_one(run):
     two = (divide_times(FIRST_ARM[0], SECOND_ARM[0]) * divide_times(FIRST_ARM[1], SECOND_ARM[1])) ** (1 / 3)
     assert build_headline(run) == (
-        f"Time to 50 % accuracy, relative to the fastest arm: $Two$ {two:.2f} and One ≥ 1.46 (geometric "
-        "means over 3 of the 4 cells of the map). The first arm to reach the target, with a significant "
-        "lead, is One in 1 and $Two$ in 1 of these cells."
+        f"Time to 50 % accuracy, relative to the fastest arm: $Two$ {two:.2f} and One ≥ 1.46 with missed "
+        "targets in 1 cell (geometric means over 3 of the 4 cells of the map). The first arm to reach the "
+        "target, with a significant lead, is One in 1 and $Two$ in 1 of these cells."
     )
     assert "best final result" in explain_headline(run)
