@@ -8,7 +8,7 @@ from typing import Any
 _TABLE_VALUES: Mapping[str, Mapping[str, Any]] = {
     "train": {"compile": False, "precision": "float32", "threads": 1},  # Commit 4ed473b never compiled.
     "evaluate": {"after": "averaging"},
-    "data": {"legacy_inputs": True, "public_samples": 0},  # Up to b7fd7f77, some names had another meaning.
+    "data": {"legacy_inputs": True},  # Up to commit b7fd7f77, some names in files had another meaning.
 }
 """What the keys of each table meant before they were added."""
 _COMPONENT_VALUES: Mapping[tuple[str, str], Mapping[str, Any]] = {

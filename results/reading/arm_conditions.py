@@ -66,7 +66,8 @@ class Conditions:
     @cached_property
     def values(self) -> dict[str, Any]:
         """The settings by their dotted keys, without those that do not affect the job's conditions."""
-        values: dict[str, Any] = {"mobility.name": None, **dict(_flatten(self.settings))}
+        omitted_if_unused = {"mobility.name": None, "data.public_samples": 0}
+        values: dict[str, Any] = omitted_if_unused | dict(_flatten(self.settings))
         unused = ["data.verify", "data.legacy_inputs"]
         if not values.get("compute.slow_nodes"):
             unused += ["compute.slow_factor", "compute.slow_which"]

@@ -62,7 +62,8 @@ def make_sweep(monkeypatch):
         def find_winners(run, arms):
             return {column: significant} if significant in arms else {}
 
-        monkeypatch.setattr(sweeps, "list_trials", lambda run: trials)
+        for module in (sweeps, sweep_tables):
+            monkeypatch.setattr(module, "list_trials", lambda run: trials)
         monkeypatch.setattr(sweeps, "find_winners", find_winners)
         stopped_s = 1.0 if stopped else None
         jobs = [make_job(trial.name, seed, stopped_s=stopped_s) for trial in trials for seed in (1, 2, 3)]

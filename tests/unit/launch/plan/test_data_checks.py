@@ -39,6 +39,10 @@ compute = { time_per_round = 0.01 }
 """
 
 
+def list_tcp_notes(study):
+    return list(estimate_tcp_effect(study.first_jobs))
+
+
 def load_digits_study(folder: Path, *overrides: str) -> Study:
     (folder / "experiment.toml").write_text(DIGITS, encoding="utf-8")
     return load_study_file(folder / "experiment.toml", overrides)
@@ -396,19 +400,13 @@ def test_note_estimates_the_round_time_with_tcp(tmp_path: Path, concurrency: int
     study = load_digits_study(
         tmp_path, f"network={{name='star', latency_ms=25.0, concurrency={concurrency}}}"
     )
-    (note,) = estimate_tcp_effect(study.first_jobs)
+    (note,) = list_tcp_notes(study)
     assert note.startswith("network.tcp = false: ")
     assert re.findall(r"([\d.]+) s\b", note) == [str(expected_s), "0.0066"]
     assert (
-        estimate_tcp_effect(
-            load_digits_study(tmp_path, "network={name='star', latency_ms=25.0, tcp=true}").first_jobs
-        )
-        == []
+        list_tcp_notes(load_digits_study(tmp_path, "network={name='star', latency_ms=25.0, tcp=true}")) == []
     )
-    assert (
-        estimate_tcp_effect(load_digits_study(tmp_path, "network={name='star', latency_ms=0.1}").first_jobs)
-        == []
-    )
+    assert list_tcp_notes(load_digits_study(tmp_path, "network={name='star', latency_ms=0.1}")) == []
     world = study.jobs[0].world
     over_tcp = replace(world.network, settings=replace(world.network.settings, tcp=True))
     links, nbytes = Links(over_tcp), 4 * world.outline.parameters
@@ -422,7 +420,7 @@ def test_small_fragments_do_not_wait_in_the_estimate_for_tcp(tmp_path: Path) -> 
     """Each fragment goes to two random nodes, so no connection needs more than its initial window."""
     network = "network={name='star', latency_ms=25.0}"
     mosaic = "algorithm=mosaic", "fragments.count=16", "topology={name='regular', degree=2, dynamic=true}"
-    assert estimate_tcp_effect(load_digits_study(tmp_path, network, "nodes=16", *mosaic).first_jobs) == []
+    assert list_tcp_notes(load_digits_study(tmp_path, network, "nodes=16", *mosaic)) == []
 
 
 @pytest.mark.parametrize(
@@ -447,17 +445,10 @@ def test_note_if_the_download_bandwidths_of_a_file_are_ignored(
 
 def test_tcp_note_considers_the_whole_timeline(tmp_path: Path) -> None:
     fast, slow = "network={name='star', latency_ms=0.1}", "network={name='star', latency_ms=25.0}"
-    (constant_note,) = estimate_tcp_effect(load_digits_study(tmp_path, slow).first_jobs)
+    (constant_note,) = list_tcp_notes(load_digits_study(tmp_path, slow))
     later = load_digits_study(tmp_path, fast, "timeline=[{from_s=0.05, latency_factor=250.0}]")
-    assert estimate_tcp_effect(later.first_jobs) == [
-        constant_note.replace("with TCP", "from 0.05 s on, with TCP")
-    ]
-    assert (
-        estimate_tcp_effect(
-            load_digits_study(tmp_path, slow, "timeline=[{from_s=0.0, latency_ms=0.1}]").first_jobs
-        )
-        == []
-    )
+    assert list_tcp_notes(later) == [constant_note.replace("with TCP", "from 0.05 s on, with TCP")]
+    assert list_tcp_notes(load_digits_study(tmp_path, slow, "timeline=[{from_s=0.0, latency_ms=0.1}]")) == []
 
 
 def test_note_if_a_custom_algorithm_ignores_the_shared_topology(tmp_path: Path) -> None:
