@@ -79,7 +79,7 @@ class UntrainedFunctions:
             modules = {name: each for name, each in arguments.items() if isinstance(each, torch.nn.Module)}
             names = [name for name in modules if any(p.grad is not None for p in modules[name].parameters())]
             names += [name for name, each in arguments.items() if getattr(each, "requires_grad", False)]
-            self._copied_modules.update([f"the argument {name}" for name in names] or ["a module of its own"])
+            self._copied_modules.update([f"the argument {name}" for name in names] or ["another module"])
 
     def _replace_models(self, call: bytes) -> bytes:
         from torch.utils._pytree import tree_map_only

@@ -134,7 +134,7 @@ def test_the_trial_names_the_remedy(name, advice):
 
 
 @pytest.mark.parametrize(
-    ("how", "name"), [("argument", "the argument head"), ("closure", "a module of its own"), ("frozen", None)]
+    ("how", "name"), [("argument", "the argument head"), ("closure", "another module"), ("frozen", None)]
 )
 def test_a_copied_module_with_gradients_gets_a_warning(how, name):
     warnings = run_trial(make_arm("Auxiliary", settings={"how": how})).warnings
