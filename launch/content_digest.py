@@ -15,6 +15,7 @@ import dis
 import gc
 import hashlib
 import io
+import os
 import sys
 import threading
 import warnings
@@ -23,6 +24,7 @@ import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from datetime import date
 from functools import cache
 from pathlib import PurePath
 from types import CodeType, FunctionType, GeneratorType, MappingProxyType, MethodType, ModuleType
@@ -43,6 +45,7 @@ _HEAP_TYPE = 1 << 9
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
 _CACHED_FUNCTION = type(cache(len))
+_READS_BY_NAME = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_CONST")
 _ANNOTATION_FUNCTIONS = ("__annotate__", "__annotate_func__")
 """The names of the functions that compute annotations since Python 3.14. Annotations are not hashed."""
 
@@ -102,6 +105,36 @@ def content_digest(
                 digest.update(b")")
                 stack.pop()
     return digest.hexdigest()
+
+
+def digest_values(objects: Mapping[str, object]) -> tuple[str, str]:
+    """Return two digests of ``objects`` without their bytecode, which differs in the extract of a script.
+
+    The second digest covers all values. The first one leaves out what is usually only bookkeeping: text,
+    dates, and numbers in entries or attributes that the code never reads by name.
+    """
+    names: set[str] = set()
+    reduced: dict[int, tuple[object, object]] = {}  # Each dictionary has one copy, so that cycles end.
+
+    def drop_code(value: Any) -> Any:
+        kind = type(value)
+        if kind is CodeType and value.co_filename != "<string>":  # Dataclasses generate such code.
+            names.update(str(each.argval) for each in _instructions(value) if each.opname in _READS_BY_NAME)
+        if kind is CodeType or (issubclass(kind, str | PurePath) and os.path.isabs(value)):
+            return None
+        return list(value) if kind is tuple else value  # The compiler may or may not share equal tuples.
+
+    def drop_bookkeeping(value: Any) -> Any:
+        kind = type(value)
+        if kind is dict:
+            unread = {key for key in value if type(key) is str and type(value[key]) in (int, float)} - names
+            kept = {key: each for key, each in value.items() if key not in unread}
+            return reduced.setdefault(id(value), (value, kept))[1]
+        is_unix_time = kind in (int, float) and 1.5e9 < value < 4e9
+        return None if is_unix_time or issubclass(kind, str | PurePath | date) else drop_code(value)
+
+    complete = content_digest(objects, simplify=drop_code)
+    return content_digest(objects, simplify=drop_bookkeeping), complete
 
 
 def checksum_arrays(value: object) -> str | None:

@@ -124,8 +124,9 @@ def check_script(code: UserCode | None, arms: Sequence[Arm], display: Progress) 
                 f"one that {code.script} had set; {ADVICE}"
             )
         elif digest != code.digests[key]:
-            text = f"{name} can read a text or a date that differs from the one that {code.script} had set"
-            display.show(Note.warning(f"{text}. If it is more than a label, start a new run"))
+            text = f"{name} can reach a value that differs from the one that {code.script} had set"
+            advice = "That is harmless for a name, a date or a process ID, but otherwise start a new run"
+            display.show(Note.warning(f"{text}. {advice}"))
 
 
 def list_resume_warnings(manifest: ManifestRecord, experiment: Experiment, code: RunCode | None) -> list[str]:

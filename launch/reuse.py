@@ -16,9 +16,7 @@ import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from datetime import date
-from pathlib import Path, PurePath
-from types import CodeType
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from decentral import __version__
@@ -29,7 +27,7 @@ from decentral.files.run_records import (
     read_manifest,
 )
 from decentral.installed import LACKS_LINKS, PACKAGE, recorded_files
-from decentral.launch.content_digest import UnreadableError, content_digest
+from decentral.launch.content_digest import UnreadableError, content_digest, digest_values
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.software import list_agent_files
@@ -206,10 +204,10 @@ def _custom_objects(arm: Arm) -> dict[str, object]:
 
 
 def digest_script_objects(arms: Sequence[Arm], code: UserCode) -> dict[str, str]:
-    """Return two digests of the values that each class of ``arms`` from a script uses, joined by a space.
+    """Return the results of ``digest_values`` for each class of ``arms`` from a script, joined by a space.
 
-    The first digest leaves out text and dates, which often label a run. Each key names the class and the
-    installed versions, on which the digests depend. A task's samples have their own fingerprint.
+    Each key names the class and the installed versions, on which the digests depend. A task's samples are
+    left out, because each job has a fingerprint of them.
     """
     versions = _hash([__version__, software_versions(), find_package_versions(code.packages)])
     tasks = getattr(sys.modules.get("decentral.tasks.custom.task"), "task_arguments", {})
@@ -218,24 +216,11 @@ def digest_script_objects(arms: Sequence[Arm], code: UserCode) -> dict[str, str]
     for name, value in objects.items():
         parts = {**tasks[value], **dict.fromkeys(_SAMPLES)} if value in tasks else {name: value}
         try:
-            digest = " ".join(content_digest(parts, simplify=each) for each in (_drop_labels, _drop_code))
+            digest = " ".join(digest_values(parts))
         except UnreadableError:
             digest = "unreadable"
         digests[f"{name.partition(':')[2]} {versions}"] = digest
     return digests
-
-
-def _drop_code(value: Any) -> Any:
-    """Replace what differs between a script and its extract: bytecode, shared tuples and absolute paths."""
-    kind = type(value)
-    if kind is CodeType or (issubclass(kind, str | PurePath) and os.path.isabs(value)):
-        return None
-    return list(value) if kind is tuple else value
-
-
-def _drop_labels(value: Any) -> Any:
-    is_unix_time = type(value) in (int, float) and 1.5e9 < value < 4e9
-    return None if is_unix_time or issubclass(type(value), str | PurePath | date) else _drop_code(value)
 
 
 def hash_code(arm: Arm) -> str:

@@ -50,8 +50,8 @@ def compare_runs(original: Path, repetition: Path, *, same_version: bool) -> lis
     """Compare the final models and the logs of every job in two run folders.
 
     Unless both runs were made by the ``same_version`` of decentral, log fields that only the repetition has
-    are ignored, because the older version did not log them. So is the staleness, which version 0.3.0 defined
-    differently.
+    are ignored, because the older version did not log them. So are the staleness and the evaluations
+    before a node's first averaging, which version 0.3.0 defined differently.
 
     Raises:
         ConfigError: a manifest is damaged.
@@ -167,6 +167,8 @@ def _compare_logs(old: Path, new: Path, *, same_version: bool) -> Iterator[str]:
         old_events, new_events = _read_events(old / name), _read_events(new / name)
         for kind in old_events | new_events:
             ones, others = old_events.get(kind, []), new_events.get(kind, [])
+            if kind == "evaluation" and not same_version:
+                ones = _drop_early_evaluations(ones, others)
             if len(ones) != len(others):
                 counts.append(f"{name} has {len(others)} {kind} events instead of {len(ones)}")
             keys = {key: None for event in (ones + others if same_version else ones) for key in event}
@@ -183,6 +185,12 @@ def _compare_logs(old: Path, new: Path, *, same_version: bool) -> Iterator[str]:
         listed = [f"{key} (by up to {changes[key]:.2g})" if changes[key] else key for key in keys_in_order]
         more = f" and {len(listed) - _LISTED_FIELDS} more fields" if listed[_LISTED_FIELDS:] else ""
         yield f"the logs differ in {', '.join(listed[:_LISTED_FIELDS])}{more}"
+
+
+def _drop_early_evaluations(old: list[Event], new: list[Event]) -> list[Event]:
+    """Return the ``old`` evaluations without those between the start and the first of the ``new`` ones."""
+    first_s = min((event["time_s"] for event in new if event["time_s"]), default=0)
+    return [event for event in old if event.get("final") or not 0 < event["time_s"] < first_s]
 
 
 def _measure(one: object, other: object) -> float:

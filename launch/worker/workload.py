@@ -173,6 +173,8 @@ class Workload:
             fields["centralized"] = True
         if self.is_server(node) and self.world.evaluates_server:
             fields |= {"evaluated": True, "synchronous": self.world.synchronous}
+        if self.evaluation_interval_ns is not None:
+            fields["test_every_s"] = self.evaluation_interval_ns / NS_PER_S
         timeline = None if self.is_server(node) else self.world.timeline
         if timeline is not None and (pace := timeline.compute_schedule(node)) is not None:
             times_ns = [at_ns for absence in pace.absences for at_ns in (absence.from_ns, absence.until_ns)]

@@ -21,6 +21,8 @@ from decentral.results.reading.run_data import Run
 from decentral.results.reading.scenarios import is_scenario
 
 MAX_PANELS = 12
+_MAX_GAP = 1.5
+"""A time is rough if the evaluations before and after it differ by more than this factor."""
 
 
 class Standing(NamedTuple):
@@ -32,6 +34,7 @@ class Standing(NamedTuple):
         ratio: its time to the target over that of the fastest arm, as a geometric mean over seeds.
         is_bound: whether ``ratio`` is a lower bound, because the arm missed the target with some seed.
         is_unbeaten: whether the arm is not significantly slower than the fastest one.
+        is_rough: whether the evaluations of either arm are too far apart for a precise ratio.
     """
 
     arm: str
@@ -39,6 +42,7 @@ class Standing(NamedTuple):
     ratio: float
     is_bound: bool
     is_unbeaten: bool
+    is_rough: bool
 
 
 def find_map_entries(run: Run) -> dict[str, list[Any]]:
@@ -108,8 +112,14 @@ def rank_times(times: Mapping[str, Floats], methods: Mapping[str, str]) -> list[
     for name in sorted(times, key=lambda name: (name in missed, means[name])):
         arm = methods[name]
         ratio = means[name] / means[fastest]
-        standings.setdefault(arm, Standing(arm, name, ratio, name in missed, arm in unbeaten))
+        is_rough = name != fastest and (_is_rough(times[name]) or _is_rough(times[fastest]))
+        standings.setdefault(arm, Standing(arm, name, ratio, name in missed, arm in unbeaten, is_rough))
     return list(standings.values())
+
+
+def _is_rough(bounds: Floats) -> bool:
+    reached = bounds[np.isfinite(bounds[:, 1])]
+    return bool(reached[:, 1].sum() > _MAX_GAP * reached[:, 0].sum())
 
 
 def _average_time(bounds: Floats) -> float:
@@ -143,10 +153,16 @@ def describe_ranking(run: Run, goal: str) -> str:
     order = sorted(arms, key=lambda arm: (misses[arm] > 0, means[arm]))
     clauses = [_describe_mean(arm, means[arm], misses[arm]) for arm in order]
     scope = "the" if len(ranked) == len(cells) else f"{len(ranked)} of the"
-    return (
+    verdict = (
         f"Time to {goal}, relative to the fastest arm: {join_with_and(clauses)} (geometric means over "
         f"{scope} {len(cells)} cells of the map). {_describe_wins(run, ranked)}"
     )
+    if rough := sum(any(each.is_rough for each in cell) for cell in ranked):
+        verdict += (
+            f" These ratios are only rough, because the evaluations are far apart in {rough} of the cells; "
+            "set a smaller run.test_every_s."
+        )
+    return verdict
 
 
 def _describe_mean(arm: str, ratio: float, misses: int) -> str:

@@ -134,9 +134,10 @@ def plots(run: Run) -> list[Plot]:
             plot_winner_map,
             "Each cell lists the arms with their times to the target, relative to the fastest (geometric "
             "means over seeds), and the mean payload that a node sent until then. “≥” marks a lower bound, "
-            "because the arm missed the target with some seed. Bold arms are not significantly slower than "
-            "the fastest (paired t-tests at the 5 % level, each cell on its own). “Not reached” means that "
-            f"no arm reached the target with every seed. {origin}",
+            "because the arm missed the target with some seed. “≈” means that the evaluations are too far "
+            "apart for a precise ratio. Bold arms are not significantly slower than the fastest (paired "
+            "t-tests at the 5 % level, each cell on its own). “Not reached” means that no arm reached the "
+            f"target with every seed. {origin}",
         ),
         Plot(
             "sweep",

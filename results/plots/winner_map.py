@@ -191,6 +191,8 @@ class _Cell(NamedTuple):
             self.axes.barh(y, length, 0.92 * line_height, left, color=style.color, alpha=_TINT, lw=0)
             weight = "bold" if standing.is_unbeaten else "normal"
             ratio = rankings.format_ratio(standing.ratio, is_bound=standing.is_bound)
+            if standing.is_rough and not standing.is_bound:
+                ratio = f"≈ {standing.ratio:.1f}"
             self._write(left + 0.01, y, style.label, weight=weight)
             if ended_early or math.isinf(standing.ratio):
                 self._write(right - 0.01, y, "missed" if ended_early else ratio, ha="right")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -19,7 +19,9 @@ _BYTES = ["total_bytes", "made_bytes"]
 
 
 def align_evaluations(
-    frames: dict[str, pd.DataFrame], stopped_s: Mapping[tuple[str, int], float] = MappingProxyType({})
+    frames: dict[str, pd.DataFrame],
+    stopped_s: Mapping[tuple[str, int], float] = MappingProxyType({}),
+    intervals_s: Mapping[Any, Collection[float]] = MappingProxyType({}),
 ) -> dict[str, pd.DataFrame]:
     """Fill in the evaluation tables, so that every node has a row at each evaluation time.
 
@@ -39,6 +41,8 @@ def align_evaluations(
         frames: the logged events as one table per kind, with the columns of ``FIELDS``.
         stopped_s: for each job that was stopped at the target, the time at which it met the target. Its later
             evaluations and its final evaluations are removed, because they depend on when each node stopped.
+        intervals_s: the time between the evaluations of each arm. The first evaluation is due after this
+            time, even if no node has logged it. Up to version 0.3.0, every node logged it.
 
     Returns:
         A copy of ``frames`` with new ``evaluation`` and ``average`` tables. The evaluations during
@@ -68,7 +72,8 @@ def align_evaluations(
     evaluations[_BYTES] = evaluations[_BYTES].mask(evaluations["instant"], sent[_BYTES].fillna(0.0))
     evaluated, finals = evaluations[evaluations["instant"]], evaluations[evaluations["final"]]
     times_by_arm = {
-        arm: _fill_evaluation_times(times) for arm, times in evaluated.groupby("arm", observed=True)["time_s"]
+        arm: _fill_evaluation_times(np.append(times, [*intervals_s.get(arm, ())]))
+        for arm, times in evaluated.groupby("arm", observed=True)["time_s"]
     }
     # The model of a node that did not finish is known only until its last logged evaluation. A node that
     # finished also logs the first evaluation time after its end, but times after the end of the last node do
@@ -135,7 +140,7 @@ def _cut_stopped_jobs(rows: pd.DataFrame, stopped_s: Mapping[tuple[str, int], fl
     return kept.reset_index(drop=True)
 
 
-def _fill_evaluation_times(times: pd.Series) -> npt.NDArray[np.float64]:
+def _fill_evaluation_times(times: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
     """Return the distinct evaluation ``times``, plus the last skipped time of each gap between them.
 
     Evaluations are due at a regular interval, which is inferred as the greatest common divisor of ``times``.

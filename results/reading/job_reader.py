@@ -45,6 +45,7 @@ class JobReader:
         self.server_rounds = EventTable("round")
         self._evaluated_servers = {kind: EventTable(kind) for kind in ("round", "end")}
         self._server_model_arms: set[str] = set()
+        self._intervals_s: dict[str, set[float]] = {}
 
     def read_job(self, job: Job, settings: Mapping[str, Any]) -> Job:
         """Read the logs of ``job`` and return a copy of ``job`` with its progress filled in."""
@@ -57,6 +58,8 @@ class JobReader:
         paths = sorted((int(path.stem), path) for path in list_files(job_folder / "nodes", "*.jsonl"))
         logs = {node: self._read(path) for node, path in paths}
         nodes = nodes or len(logs)
+        intervals_s = {log.header["test_every_s"] for log in logs.values() if "test_every_s" in log.header}
+        self._intervals_s.setdefault(job.arm, set()).update(intervals_s)
         ends = {node: end for node, log in logs.items() for end in log.events_of("end")}
         # A node whose process died after it finished its work does not count as lost.
         finished = {node for node, end in ends.items() if end["reason"] == "done"}
@@ -156,7 +159,7 @@ class JobReader:
         The model of such a server is also its job's averaged model.
         """
         if not self._server_model_arms:
-            return align_evaluations(tables, stopped_s)
+            return align_evaluations(tables, stopped_s, self._intervals_s)
 
         def select(table: pd.DataFrame) -> pd.DataFrame:
             return table[table["arm"].isin(self._server_model_arms)]
@@ -171,7 +174,7 @@ class JobReader:
         servers = {
             kind: substitute(tables[kind], rows.to_frame()) for kind, rows in self._evaluated_servers.items()
         }
-        aligned = align_evaluations(tables | servers, stopped_s)
+        aligned = align_evaluations(tables | servers, stopped_s, self._intervals_s)
         averages = select(aligned["evaluation"]).assign(models=1.0)
         columns = [name for name in averages.columns if name in FIELDS["average"] or name.startswith("test_")]
         return aligned | {

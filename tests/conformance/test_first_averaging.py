@@ -136,6 +136,24 @@ def test_a_round_includes_the_timeout_in_the_unit_of_staleness(tmp_path):
 
 
 @pytest.mark.slow
+def test_the_time_to_the_target_is_as_precise_as_the_evaluations(tmp_path):
+    """Rounds end just before 5 s and 10 s, so the nodes log no evaluation at any other second."""
+    experiment = {
+        "name": "slow links",
+        "nodes": 2,
+        "target": 0.3,
+        "algorithm": "dpsgd",
+        "topology": "complete",
+        "network": {"name": "star", "latency_ms": 1980},
+        "data": "digits",
+        "train": {"lr": 0.05, "batch": 8, "local_steps": 32, "compile": False},
+        "run": {"max_rounds": 3, "test_every_s": 1},
+    }
+    result = decentral.run(experiment, out=tmp_path, executor="inline", report=False)
+    assert result.summary[["below_target_s", "time_to_target"]].to_numpy().tolist() == [[4, 5]]
+
+
+@pytest.mark.slow
 def test_the_results_have_the_last_round_and_the_attack_success(tmp_path):
     experiment = {
         "name": "attack",

@@ -90,9 +90,10 @@ def test_a_value_that_is_not_restored_causes_a_refusal(tmp_path: Path) -> None:
     assert "move the definition to a module" in extend(tmp_path, run, code=2)
 
 
-def test_a_date_in_the_settings_causes_only_a_warning(tmp_path: Path) -> None:
-    top = "import time\nCONFIG.update(name=f'run-{time.time_ns()}', started=time.time())"
-    assert "If it is more than a label" in extend(tmp_path, run_script(tmp_path, top=top))
+def test_bookkeeping_in_the_settings_causes_only_a_warning(tmp_path: Path) -> None:
+    top = "import os, time\nCONFIG.update(name=f'run-{time.time_ns()}', started=time.time())\n"
+    top += "options.pid = os.getpid()"
+    assert "That is harmless for a name" in extend(tmp_path, run_script(tmp_path, top=top))
     assert read_scales(tmp_path) == [1.0] * 6
 
 

@@ -141,6 +141,13 @@ def test_an_arm_whose_short_jobs_miss_the_target_comes_last():
     assert not any("≥" in text for text in texts)
 
 
+def test_ratios_from_distant_evaluations_are_called_rough():
+    """One arm needs up to 1 s, and the other one between 1 and 2 s, so the ratio could have any size."""
+    run = make_sweep([(arm, cell, (end,) * 3) for arm, end in (("One", 1), ("Two", 2)) for cell in CELLS])
+    assert "only rough, because the evaluations are far apart in 4 of the cells" in build_headline(run)
+    assert [text.get_text() for text in plot_winner_map(run).axes[0].texts].count(f"≈ 2.8{TIMES}") == 4
+
+
 def test_the_verdict_ranks_the_quantity_of_the_map_and_names_the_other_one(run):
     two = (divide_times(FIRST_ARM[0], SECOND_ARM[0]) * divide_times(FIRST_ARM[1], SECOND_ARM[1])) ** (1 / 3)
     assert build_headline(run) == (

@@ -70,6 +70,14 @@ def test_a_new_field_is_a_difference_only_within_one_version(tmp_path: Path) -> 
     assert compare(tmp_path).details == ("the logs differ in added",)
 
 
+def test_an_evaluation_before_the_first_averaging_counts_only_within_one_version(tmp_path: Path) -> None:
+    start, early, later = ({"event": "evaluation", "time_s": t, "test_acc": t / 10} for t in (0, 1, 5))
+    write_run(tmp_path / "old", start, early, later)
+    write_run(tmp_path / "new", start, later)
+    assert compare(tmp_path, same_version=False).verdict == "identical"
+    assert compare(tmp_path).verdict == "different"
+
+
 def test_a_damaged_job_is_never_identical(tmp_path: Path) -> None:
     for name in ("old", "new"):
         (write_run(tmp_path / name) / "job" / "metrics.jsonl").write_text("")
