@@ -224,6 +224,7 @@ def _spread_jobs(
     if choice.is_split:
         return count_split_jobs(specs, hosts, facts)
     cluster.use_one_host_per_job(choice.eligible_hosts, choice.slow_hosts)
+    cluster.drop_lost_hosts(interruption)
     return None
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from math import inf
 from typing import Any
 
-from decentral.errors import Interrupted, PreflightError, RunFailed
+from decentral.errors import Interrupted, RunFailed
 from decentral.launch import protocol
 from decentral.launch.executors.agent_connection import AgentConnection
 from decentral.launch.executors.executor import wait_readable
@@ -26,7 +26,7 @@ _OPTIONAL_CONNECT_S = 1.5
 class HostMeasurements:
     """Asks the agents of all ``hosts`` for measurements.
 
-    The methods raise ``PreflightError`` if a host is lost, and ``Interrupted`` after a stop signal.
+    A lost host counts as a failed measurement. The methods raise ``Interrupted`` after a stop signal.
     """
 
     def __init__(
@@ -90,10 +90,11 @@ class HostMeasurements:
     def _ask(self, commands: Mapping[str, protocol.ToAgent]) -> dict[str, Mapping[str, Any]]:
         """Send each host its command, and return the answers. A failed command has the key ``error``."""
         for name, command in commands.items():
-            self._connections[name].write(command)
-        connections = list(self._connections.values())
+            if not self._connections[name].ended:
+                self._connections[name].write(command)
         answers: dict[str, Mapping[str, Any]] = {}
-        while len(answers) < len(commands):
+        while any(name not in answers and not self._connections[name].ended for name in commands):
+            connections = [connection for connection in self._connections.values() if not connection.ended]
             timeout_s = min(connection.send_more(_POLL_INTERVAL_S) for connection in connections)
             ready = wait_readable([self._interruption, *connections], timeout_s)
             if self._interruption in ready:
@@ -106,6 +107,6 @@ class HostMeasurements:
                         answers[connection.name] = {"error": message.message}
                 if connection.lost:
                     connection.abort(connection.describe_silence())
-                if connection.ended:
-                    raise PreflightError(f"host {connection.name}: its agent {connection.describe_exit()}")
+        for name in commands.keys() - answers.keys():
+            answers[name] = {"error": f"its agent {self._connections[name].describe_exit()}"}
         return {name: answers[name] for name in commands}

@@ -10,6 +10,7 @@ import pytest
 
 from tests.lab.hosts_file import write_hosts
 from tests.lab.launching import Run, inline_results, run_cli
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 
@@ -123,3 +124,19 @@ def test_doctor_and_validate_choose_as_the_run_does(lab3, tmp_path):
         doctor = run_cli("doctor", experiment, "--hosts", hosts)
     assert doctor.returncode == 0, doctor.stdout
     assert re.search("runs entirely on one of 3 hosts, because host h. cannot reach", doctor.stdout)
+
+
+@pytest.mark.exhaustive
+def test_a_host_that_is_lost_while_it_is_timed_does_not_end_the_run(lab3, tmp_path):
+    expected = inline_results(prepare(tmp_path / "here"), EXPERIMENT)
+    folder = prepare(tmp_path / "cut")
+    hang = "if platform.node() == 'h3': open('/tmp/timed', 'w').close(); time.sleep(60)\n        time.sleep("
+    module = "import platform" + SLOW_TASK.replace("time.sleep(", hang)
+    (folder / "slow_steps.py").write_text(module, encoding="utf-8")
+    hosts = write_hosts(lab3, tmp_path / "hosts.toml", cores=1)
+    with Run(folder, EXPERIMENT, "--hosts", hosts, "--set", "run.outage_timeout_s=8") as run:
+        wait_for("h3 is timed", lab3.disk(3, "/tmp/timed").exists, 120)
+        lab3.power_cut(3)
+        assert run.wait_for_exit(300) == 0, run.output
+        assert "host h3: its agent is lost" in run.output
+        assert run.results == expected
