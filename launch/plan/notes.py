@@ -60,7 +60,7 @@ from decentral.launch.plan.sample_notes import (
     describe_unseeded_data,
 )
 from decentral.launch.plan.schedule_checks import describe_schedule_speed
-from decentral.launch.plan.servers import describe_server
+from decentral.launch.plan.servers import describe_server, describe_server_statistics
 from decentral.launch.plan.study import Study
 from decentral.launch.plan.traffic import estimate_traffic
 from decentral.launch.process.slow_steps import announce_if_slow
@@ -132,6 +132,7 @@ def _job_notes(
         + _adversary_notes(job)
         + describe_bypassed_rule(job)
         + describe_server(job)
+        + describe_server_statistics(job, partial(find_training_calls, job, cache))
         + _ignored_downloads_note(job)
         + _window_note(job)
         + _exact_sharing_note(job)

@@ -6,7 +6,7 @@ the samples of all nodes. Any other server has no samples.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import fields
 from typing import Any
 
@@ -157,3 +157,18 @@ def describe_server(job: JobSpec) -> list[str]:
     if world.server is not None and world.timeline is not None and world.timeline.contacts is not None:
         notes.append("the server has no position, so every node that is online can reach it at any time")
     return notes
+
+
+def describe_server_statistics(job: JobSpec, find_calls: Callable[[], frozenset[str] | None]) -> list[str]:
+    """Return a note on how a subclass of FedAvg with its own ``update_server`` treats running statistics."""
+    if not job.world.outline.statistics or "average_statistics" not in (find_calls() or ()):
+        return []
+    if job.world.adversaries:
+        return [
+            "with adversaries, update_server also sets BatchNorm's running statistics; if it uses momentum "
+            "or Adam, leave server.statistics out of that step"
+        ]
+    return [
+        "FedAvg replaces BatchNorm's running statistics with a plain average if update_server gives them "
+        "other values; if your rule must cover them, as clipping or noise must, read server.statistics in it"
+    ]

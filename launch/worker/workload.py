@@ -414,6 +414,7 @@ def build_participant(
         functions=_build_functions(workload, node, learner),
         public_count=world.public_samples,
         legacy_models=run.legacy_models,
+        has_adversaries=bool(world.adversaries),
     )
     if timeline is not None and timeline.rejoins_with_neighbor_model:
         new_node.hand_over()

@@ -121,3 +121,29 @@ def test_momentum_on_the_statistics_learns_and_gets_one_warning(folder, capfd):
     run = run_arms(folder, [{"name": "overshooting", "algorithm": algorithm, "train.local_steps": 8}], (1, 2))
     assert_learns(run, "overshooting")
     assert "".join(capfd.readouterr()).count("made a running variance negative") == 1
+
+
+CLIPPING = """
+from dataclasses import dataclass
+import numpy as np
+from decentral.nodes.fedavg import FedAvg
+
+@dataclass(frozen=True, kw_only=True)
+class Clipping(FedAvg):
+    def update_server(self, server, received, kept):
+        changes = [message.values - server.x for message in received]
+        server.apply(np.mean([each / max(100 * np.linalg.norm(each), 1) for each in changes], axis=0))
+"""
+
+
+def test_adversaries_cannot_bypass_a_server_rule_through_the_statistics(folder, capfd):
+    """The rule moves the model by at most 0.01 in a round, and the running means start at zero."""
+    (folder / "clipping.py").write_text(CLIPPING, encoding="utf-8")
+    honest = {"name": "honest", "algorithm": "clipping:Clipping", "run.max_rounds": 3}
+    attacked = honest | {"name": "attacked", "adversaries": {"count": 1, "attack": "sign_flip"}}
+    run = run_arms(folder, [honest, attacked])
+    lengths = {arm: np.linalg.norm(read_statistics(run, arm)[0, :FEATURES]) for arm in ("honest", "attacked")}
+    assert lengths["attacked"] <= 0.03 < lengths["honest"]
+    output = " ".join("".join(capfd.readouterr()).split())
+    assert output.count("FedAvg replaces BatchNorm's running statistics") == 1
+    assert output.count("with adversaries, update_server also sets") == 1
