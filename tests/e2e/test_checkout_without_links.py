@@ -85,7 +85,8 @@ def read_package(wheel: Path) -> dict[str, bytes]:
 @pytest.mark.slow
 def test_wheel_has_every_source_file_and_page(checkout: Path, tmp_path: Path) -> None:
     """The wheel is built from the source distribution, so the test covers both."""
-    patterns = ["decentral/**/*.py", "docs/**/*.md", "launch/experiments/**/*.toml", "results/templates/*"]
+    patterns = ["decentral/**/*.py", "docs/**/*.md", "launch/experiments/**/*.toml"]
+    patterns += ["results/reporting/templates/*"]
     patterns += [f"{name}/**/*.py" for name in LINKS if name != "docs"]
     patterns += ["decentral/py.typed", "decentral/**/*.json", "launch/cluster.sbatch", "launch/templates/*"]
     expected = {

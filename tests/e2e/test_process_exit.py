@@ -45,7 +45,7 @@ WorkerProcess.main = main_with_late_signal
 '''
 SLOW_REPORT = """
 import os, signal, sys
-from decentral.results import report
+from decentral.results.reporting import report
 
 def draw_forever(number, kinds):
     os.write(1, b"drawing\\n")
