@@ -52,7 +52,10 @@ class Shrink:
     synchronous = False
 
     def run(self, node):
-        print("shrinks by", config.factor, "in the launcher" if os.getpid() == launcher else "in a worker")
+        # A file also shows the trial runs, whose printed output is hidden.
+        place = "in the launcher" if os.getpid() == launcher else "in a worker"
+        with open("calls.txt", "a", encoding="utf-8") as calls:
+            print("shrinks by", config.factor, place, file=calls)
         for _ in node.rounds():
             node.train(steps=1)
             node.apply((config.factor - 1) * node.x)
@@ -92,9 +95,10 @@ assert train(**settings) == train([1], **settings) + train([2], **settings)
 """
     output = run_script(tmp_path, START + TASK.replace("SEED", "0") + ALGORITHM + code)
     assert output.count("the script runs") == 1
-    # The three runs have four jobs and three trial runs, each with three nodes.
-    assert output.count("shrinks by 0.5 in a worker") == (4 + 3) * 3
-    assert "in the launcher" not in output
+    calls = (tmp_path / "calls.txt").read_text(encoding="utf-8").splitlines()
+    assert set(calls) == {"shrinks by 0.5 in a worker"}
+    # The three runs have four jobs and at least three trial runs, each with three nodes.
+    assert len(calls) >= (4 + 3) * 3
     assert "one at a time" not in output
 
 
@@ -126,7 +130,8 @@ experiment["data"] = quadratic
     causes = [line for line in output.splitlines() if "jobs now run one at a time" in line]
     expected = ["gives other results in a new process", "_thread.lock"]
     assert [text in cause for text, cause in zip(expected, causes, strict=True)] == [True] * 2
-    assert "in a worker" not in output
+    calls = (tmp_path / "calls.txt").read_text(encoding="utf-8").splitlines()
+    assert set(calls) == {"shrinks by 0.5 in the launcher"}
 
 
 @pytest.mark.exhaustive

@@ -277,8 +277,8 @@ def test_best_hyperparameter_is_reported_per_scenario(tmp_path: Path) -> None:
     run_folder, _ = run_cli(tmp_path, EXPERIMENT.replace(LR_SWEEP, f'{LR_SWEEP}\n"data.noise" = [0.1, 30.0]'))
     results = read_run(run_folder)
     assert build_headline(results) == (
-        "Best final accuracy with data.noise = 0.1, for every arm: train.lr = 0.05. "
-        "Best final accuracy with data.noise = 30.0, for every arm: train.lr = 0.001."
+        "Best final distance with data.noise = 0.1, for every arm: train.lr = 0.05. "
+        "Best final distance with data.noise = 30.0, for every arm: train.lr = 0.001."
     )
     sweep_section = build_sweep_section(results)
     assert sweep_section is not None
@@ -296,7 +296,7 @@ def test_best_hyperparameter_is_reported_per_scenario(tmp_path: Path) -> None:
 def test_common_best_value_is_reported_once_and_summary_has_swept_keys(tmp_path: Path) -> None:
     run_folder, _ = run_cli(tmp_path, EXPERIMENT.replace(LR_SWEEP, f'{LR_SWEEP}\n"nodes" = [4, 6]'))
     results = read_run(run_folder)
-    expected = "Best final accuracy in the sweep in each of the 2 scenarios, for every arm: train.lr = 0.05."
+    expected = "Best final distance in the sweep in each of the 2 scenarios, for every arm: train.lr = 0.05."
     assert build_headline(results) == expected
     table = build_summary(results)
     assert [*table.loc[:, "never":]][1:3] == ["train.lr", "sweep.nodes"]
@@ -470,7 +470,7 @@ def test_an_arm_without_the_key_is_compared_with_every_value(tmp_path: Path) -> 
     )
     results = read_run(run_folder)
     assert re.fullmatch(
-        r"Best final accuracy in the sweep: Mosaic with fragments.count = \d\.", build_headline(results)
+        r"Best final distance in the sweep: Mosaic with fragments.count = \d\.", build_headline(results)
     )
     # On the same ring, both algorithms compute the same averages.
     assert "With these values, no arm is significantly better than all the others." in output
