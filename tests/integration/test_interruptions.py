@@ -26,11 +26,16 @@ ENDLESS = endless_experiment(nodes=8)
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("ignored", [False, True])
-def test_closing_the_terminal_interrupts_unless_sighup_is_ignored(ignored: bool, tmp_path: Path) -> None:
+def test_closing_the_terminal_interrupts_unless_sighup_is_ignored(
+    ignored: bool, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     """The run ends as after Ctrl-C and writes its report. If SIGHUP is ignored, the run continues."""
     master_fd, slave_fd = pty.openpty()
     terminal = os.ttyname(slave_fd)  # becomes the launcher's controlling terminal
-    script = f"""{"trap '' HUP; " if ignored else ""}exec "$@" <{terminal} >{terminal} 2>&1"""
+    script = f'exec "$@" <{terminal} >{terminal} 2>&1'
+    # The launcher inherits this setting. It is set in both cases, because pytest may run under nohup.
+    previous = signal.signal(signal.SIGHUP, signal.SIG_IGN if ignored else signal.SIG_DFL)
+    request.addfinalizer(lambda: signal.signal(signal.SIGHUP, previous))
     with Run(
         tmp_path, ENDLESS, before=("sh", "-c", script, "sh"), variables={"TERM": "xterm"}, report=True
     ) as run:
