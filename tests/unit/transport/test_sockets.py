@@ -391,6 +391,8 @@ def test_unauthenticated_connections_are_counted_and_harmless(
     for count, data in enumerate(garbage, start=1):
         with socket.create_connection(("127.0.0.1", port_of(receiver))) as stranger, suppress(OSError):
             stranger.settimeout(1)
+            if not data:
+                time.sleep(0.3)  # The receiver can look up the address only while the connection is open.
             stranger.sendall(data)
             if len(data) in (0, 5, 100):
                 stranger.shutdown(socket.SHUT_WR)
