@@ -96,9 +96,8 @@ assert train(**settings) == train([1], **settings) + train([2], **settings)
     output = run_script(tmp_path, START + TASK.replace("SEED", "0") + ALGORITHM + code)
     assert output.count("the script runs") == 1
     calls = (tmp_path / "calls.txt").read_text(encoding="utf-8").splitlines()
-    assert set(calls) == {"shrinks by 0.5 in a worker"}
-    # The three runs have four jobs and at least three trial runs, each with three nodes.
-    assert len(calls) >= (4 + 3) * 3
+    # The three runs have four jobs in total, and three trial runs each. All of them have three nodes.
+    assert calls == ["shrinks by 0.5 in a worker"] * (4 + 3 * 3) * 3
     assert "one at a time" not in output
 
 

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from queue import SimpleQueue
 
 import numpy as np
 import pytest
@@ -20,7 +21,7 @@ from decentral.errors import PreflightError, RunFailed
 from decentral.launch.process.forking import fork
 from decentral.launch.protocol import FROM_WORKER, TO_WORKER
 from decentral.messages import MAX_HEADER_BYTES, Kind, Message, encode_header
-from decentral.transport import sockets
+from decentral.transport import encryption, sockets
 from decentral.transport.encryption import (
     FRAME_BYTES,
     HANDSHAKE_TIMEOUT_MS,
@@ -376,9 +377,18 @@ def test_only_keys_in_the_address_table_are_accepted(
 
 
 def test_unauthenticated_connections_are_counted_and_harmless(
-    make: Make, push: Push, capfd: pytest.CaptureFixture[str]
+    make: Make, push: Push, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the first few refusals are printed."""
+    described = SimpleQueue()
+    describe_peer = encryption._describe_peer
+
+    def describe_and_record(descriptor):
+        description = describe_peer(descriptor)
+        described.put(description)
+        return description
+
+    monkeypatch.setattr(encryption, "_describe_peer", describe_and_record)
     receiver, honest = make_pair(make, far=True)
     honest.send([(0, [message(1, 0)])])
     assert receive_batch(receiver)[0].round == 0
@@ -391,8 +401,10 @@ def test_unauthenticated_connections_are_counted_and_harmless(
     for count, data in enumerate(garbage, start=1):
         with socket.create_connection(("127.0.0.1", port_of(receiver))) as stranger, suppress(OSError):
             stranger.settimeout(1)
-            if not data:
-                time.sleep(0.3)  # The receiver can look up the address only while the connection is open.
+            # The receiver can look up the address only while the connection is open.
+            peer = f"127.0.0.1, port {stranger.getsockname()[1]}"
+            while described.get(timeout=LONG_S) != peer:
+                pass
             stranger.sendall(data)
             if len(data) in (0, 5, 100):
                 stranger.shutdown(socket.SHUT_WR)
@@ -405,8 +417,7 @@ def test_unauthenticated_connections_are_counted_and_harmless(
     assert content(receive_batch(receiver)) == content([message(1, 1)])
     stderr = capfd.readouterr().err.splitlines()
     assert len(stderr) == MAX_PRINTED_REFUSALS
-    assert all("node 0 refused a connection from " in line for line in stderr)
-    assert any("127.0.0.1, port " in line for line in stderr)
+    assert all("node 0 refused a connection from 127.0.0.1, port " in line for line in stderr)
     assert stderr[-1].endswith("counted but not printed")
 
 
