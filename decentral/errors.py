@@ -208,6 +208,15 @@ def format_ranges(numbers: Iterable[int]) -> str:
     return ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in spans)
 
 
+def parse_ranges(text: str) -> list[int]:
+    """Return the numbers in a result of ``format_ranges``."""
+    numbers: list[int] = []
+    for span in filter(None, text.split(", ")):
+        first, _, last = span.partition("-")
+        numbers += range(int(first), int(last or first) + 1)
+    return numbers
+
+
 def merge_arm_problems(problems: Mapping[str, Sequence[str]]) -> list[str]:
     """Merge the configuration problems of several arms into one list without duplicates.
 

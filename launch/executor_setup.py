@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -19,12 +19,15 @@ from decentral.errors import (
 from decentral.launch.executors.executor import Executor
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.hosts import Hosts
+from decentral.launch.hosts.placement_plan import PlacementPlan, StoredPlacement
 from decentral.launch.hosts.requirements import (
     check_facts,
     check_local_resources,
     count_local_jobs,
     count_split_jobs,
 )
+from decentral.launch.plan.host_rounding import find_needed_placements, find_stored_spread, plan_safe_turns
+from decentral.launch.plan.host_speeds import add_speeds, describe_slow_hosts
 from decentral.launch.plan.idle_cores import suggest_threads
 from decentral.launch.plan.memory_plan import warn_about_memory
 from decentral.launch.plan.plan import check_hosts
@@ -210,22 +213,49 @@ def _spread_jobs(
     Returns:
         The number of split jobs that fit into memory at once, or None if each job stays on one host.
     """
-    hosts = options.hosts
-    assert hosts is not None
+    hosts = cluster.hosts
+    inline = options.executor == "inline"
+    if cluster.absent_hosts:
+        cluster.warn_about_absent_hosts(display)
+        _check_remaining_hosts(specs, options, cluster)
     if _may_compile(specs):
         _warn_about_code_caches(facts, display)
-    inline = options.executor == "inline"
     measurements = cluster.prepare_measurements(interruption)
-    choice = choose_spread(specs, hosts, facts, options.spread, measurements, inline=inline)
+    facts = add_speeds(specs, hosts, facts, measurements)
+    stored: Mapping[tuple[str, int], StoredPlacement] = {}
+    if options.repeats is not None:
+        stored = find_needed_placements(options.repeats.original, specs, hosts, facts, measurements)
+    if stored and options.spread == "auto" and not inline:
+        choice = choose_spread(specs, hosts, facts, find_stored_spread(stored), measurements)
+        choice = choice._replace(reason="the original run did so, and the hosts may round differently")
+    else:
+        choice = choose_spread(specs, hosts, facts, options.spread, measurements, inline=inline)
     if choice.is_split and (problems := check_facts(specs, hosts, facts)):
         raise PreflightError("\n".join(problems))
     if len(hosts.hosts) > 1:
         display.note(choice.describe(len(specs)))
+    for line in () if stored else describe_slow_hosts(specs, hosts, facts, split=choice.is_split):
+        display.note(line)
+    turns = plan_safe_turns(specs, hosts, facts, measurements) if choice.is_split and not stored else {}
+    cluster.plan = PlacementPlan(facts, turns, stored)
     if choice.is_split:
         return count_split_jobs(specs, hosts, facts)
-    cluster.use_one_host_per_job(choice.eligible_hosts, choice.slow_hosts)
+    cluster.use_one_host_per_job(choice.eligible_hosts)
     cluster.drop_lost_hosts(interruption)
     return None
+
+
+def _check_remaining_hosts(specs: Sequence[JobSpec], options: RunOptions, cluster: ClusterExecutor) -> None:
+    """Raise ``PreflightError`` if the hosts file does not allow the jobs to run without the absent hosts."""
+    assert options.hosts is not None
+    for host in options.hosts.select(cluster.absent_hosts).hosts:
+        if host.has_assigned_nodes:
+            problem = f"host {host.name} does not answer, but {options.hosts.source} assigns nodes to it"
+            raise PreflightError(f"{problem}; switch it on, or assign its nodes to other hosts")
+    try:
+        check_hosts(specs, cluster.hosts, options.spread, inline=options.executor == "inline")
+    except ConfigError as error:
+        raise PreflightError(f"the hosts that answer cannot run the jobs: {error}") from error
 
 
 @announce_if_slow("importing PyTorch")

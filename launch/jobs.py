@@ -141,10 +141,13 @@ class JobScheduler:
         while self._waiting and len(self._start_times_s) < self._max_concurrent and not interruption.count:
             if self._executor.counts_threads and not self._has_cores_for(self._waiting[0]):
                 return
+            if (job := self._executor.select_job(self._waiting, self._display)) is None:
+                return
             if not self._executor.is_nonblocking:
                 self._update_manifest(force=True)
             self._free_disk_space()
-            self._start_job(self._waiting.popleft(), interruption)
+            del self._waiting[[each.number for each in self._waiting].index(job.number)]
+            self._start_job(job, interruption)
 
     def _has_cores_for(self, job: Job) -> bool:
         """Return whether the threads of ``job`` fit on the cores beside those of the running jobs."""
@@ -231,7 +234,7 @@ class JobScheduler:
         if outcome.state == "failed" and may_retry:
             history = self._restarts[job.number]
             if history.record_failure(job, outcome) and not self._executor.lacks_hosts:
-                self._queue_restart(job, history.causes[-1], history.rounds)
+                self._queue_restart(job, history.last_cause, history.rounds)
                 return
             outcome = history.explain(outcome)
         elif outcome.restartable and job.arm.run.on_node_failure == "restart":

@@ -276,19 +276,29 @@ class CountGpus(NamedTuple):
     gpus: int = 0
 
 
-class TimeTraining(NamedTuple):
-    """Asks a host how long it trains on one sample. ``training`` is a pickled ``TrainingSpec``."""
+class TryTraining(NamedTuple):
+    """Asks a host for a short trial of a job's training.
+
+    Attributes:
+        training: a pickled ``TrainingSpec``.
+        timed: whether to measure the host's speed. Otherwise the trial shows how the host rounds.
+        files: the contents of the job's input files, by their paths on the launcher.
+        paths: the paths of these files on the host. The agent fills them in for its trainer pool.
+    """
 
     training: bytes
+    timed: bool
+    files: Mapping[str, bytes]
+    paths: Mapping[str, str]
 
 
 class Measured(NamedTuple):
-    """The reply to ``TimeTraining`` or ``TestLinks``."""
+    """The reply to ``TryTraining`` or ``TestLinks``."""
 
     values: Mapping[str, Any]
 
 
-ToPool: TypeAlias = InitHost | CountGpus | TimeTraining | LoadData | ExportLearners | ServeJob | RemoveJob
+ToPool: TypeAlias = InitHost | CountGpus | TryTraining | LoadData | ExportLearners | ServeJob | RemoveJob
 
 
 class JobLoaded(NamedTuple):
@@ -644,7 +654,7 @@ class TestLinks(NamedTuple):
 
 ToAgent: TypeAlias = (
     InitHost
-    | TimeTraining
+    | TryTraining
     | TestLinks
     | LoadJob
     | FileChunk

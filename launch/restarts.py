@@ -21,22 +21,27 @@ class RestartHistory:
         causes: the cause of each of these failures.
         rounds: the rounds that the job's latest checkpoint contains.
         time_s: the emulated time of that checkpoint.
-        has_moved: whether the job has had its single retry on another host.
+        has_moved: whether the job has had its single retry after the loss of its host.
+        last_cause: why the latest attempt has failed.
     """
 
     causes: list[str] = field(default_factory=list)
     rounds: int = 0
     time_s: float = 0.0
     has_moved: bool = False
+    last_cause: str = ""
 
     def record_failure(self, job: Job, outcome: Outcome) -> bool:
         """Record that ``job`` has failed with ``outcome``, and return whether it should run again."""
         is_restartable = outcome.restartable and job.arm.run.on_node_failure == "restart"
-        # Move a job only once otherwise, so that a job that crashes its host does not crash them all.
-        if not is_restartable and (self.has_moved or not outcome.host_lost):
-            self.causes.clear()
-            return False
-        self.has_moved |= not is_restartable
+        # The executor limits the moves away from hosts that are still connected, but cannot run the job.
+        is_host_unfit = outcome.host_lost and not outcome.restartable
+        if not (is_restartable or is_host_unfit):
+            # Move a job only once otherwise, so that a job that crashes its host does not crash them all.
+            if self.has_moved or not outcome.host_lost:
+                self.causes.clear()
+                return False
+            self.has_moved = True
         checkpoint, _ = find_latest_checkpoint(job.folder)
         if checkpoint is not None and checkpoint.hidden_state is not None:
             checkpoint = None  # The job will start from round 0.
@@ -44,7 +49,11 @@ class RestartHistory:
         if checkpoint is not None and checkpoint.time_s > self.time_s:
             self.time_s = checkpoint.time_s
             self.causes.clear()
-        self.causes.append(outcome.cause or "the cause is unknown")
+        self.last_cause = outcome.cause or "the cause is unknown"
+        if is_host_unfit:
+            self.last_cause = self.last_cause.splitlines()[0]  # Every host may repeat the same traceback.
+        else:
+            self.causes.append(self.last_cause)
         return len(self.causes) <= MAX_RESTARTS
 
     def explain(self, outcome: Outcome) -> Outcome:
@@ -60,6 +69,6 @@ class RestartHistory:
     def adapt(self, job: Job) -> Job:
         """Return ``job`` with earlier checkpoints, so that it progresses even if failures are frequent."""
         settings = job.arm.checkpoint
-        interval_s = settings.auto_every_s / _INTERVAL_DIVISOR ** (len(self.causes) - 1)
+        interval_s = settings.auto_every_s / _INTERVAL_DIVISOR ** max(0, len(self.causes) - 1)
         settings = settings.model_copy(update={"auto_every_s": interval_s})
         return replace(job, spec=replace(job.spec, world=replace(job.spec.world, checkpoint=settings)))

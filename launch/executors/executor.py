@@ -82,6 +82,10 @@ class Executor:
         """Whether too few hosts remain, and the others have not returned in time, so no job can start."""
         return False
 
+    def select_job(self, waiting: Sequence[Job], display: Progress) -> Job | None:
+        """Return which of the ``waiting`` jobs should start now, or None to wait for a running job."""
+        return waiting[0]
+
     def start_job(self, job: Job, display: Progress, interruption: Interruption) -> None:
         """Start ``job``. Executors that run only one job at a time return only after the job has ended."""
         raise NotImplementedError

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Any
 
@@ -16,6 +16,7 @@ from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.hosts import Hosts
 from decentral.launch.hosts.spread import LinkReport
 from decentral.launch.process.signals import Interruption
+from decentral.launch.run_folder.input_files import read_input_files
 
 _POLL_INTERVAL_S = 0.5
 _BANDWIDTH_TEST_S = 0.4
@@ -37,17 +38,31 @@ class HostMeasurements:
         self._interruption = interruption
 
     def time_sample(self, job: JobSpec) -> dict[str, float]:
-        """Return the seconds that a core of each host needs to train on one sample of ``job``.
+        """Return the seconds that a core needs for one sample of ``job``, on each host that can train it.
 
         Raises:
-            RunFailed: the training has failed on a host.
+            RunFailed: the training has failed on all hosts.
         """
-        command = protocol.TimeTraining(serialize(job.training))
-        answers = self._ask({host.name: command for host in self._hosts.hosts if host.share})
-        for name, answer in answers.items():
-            if "error" in answer:
-                raise RunFailed(f"host {name}: {answer['error']}")
-        return {name: answer["sample_s"] for name, answer in answers.items()}
+        answers = self._try_training(job, [host.name for host in self._hosts.hosts if host.share], timed=True)
+        if sample_s := {name: answer["sample_s"] for name, answer in answers.items() if "sample_s" in answer}:
+            return sample_s
+        name, answer = next(iter(answers.items()))
+        raise RunFailed(f"host {name}: {answer['error']}")
+
+    def check_same_rounding(self, job: JobSpec, names: Sequence[str]) -> bool:
+        """Return whether a short trial of ``job`` gives bit-identical results on the hosts ``names``."""
+        digests = {answer.get("digest") for answer in self._try_training(job, names, timed=False).values()}
+        return len(digests) == 1 and None not in digests
+
+    def _try_training(
+        self, job: JobSpec, names: Sequence[str], *, timed: bool
+    ) -> dict[str, Mapping[str, Any]]:
+        files = read_input_files(job.arm)
+        command = protocol.TryTraining(serialize(job.training, files), timed, files, {})
+        local_command = command._replace(files={})
+        return self._ask(
+            {name: command if self._connections[name].remote else local_command for name in names}
+        )
 
     def test_links(self, *, required: bool) -> LinkReport:
         """Let all hosts connect to each other, and measure their bandwidth unless a split is ``required``."""

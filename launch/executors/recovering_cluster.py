@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-from decentral.errors import ConfigError, Interrupted, ProcessKilled
+from decentral.errors import Interrupted, ProcessKilled
 from decentral.launch.executors.agent_connection import AgentConnection
 from decentral.launch.executors.cluster import HANDSHAKE_TIMEOUT_S, ClusterExecutor
 from decentral.launch.executors.reconnection import FIRST_REFUSAL_PAUSE_S, CodeSnapshot, Reconnection
 from decentral.launch.experiment.run import JobSpec
-from decentral.launch.hosts.placement import Placement, place_by_facts
-from decentral.launch.hosts.requirements import check_job_on_hosts
+from decentral.launch.hosts.placement import Placement
+from decentral.launch.hosts.requirements import find_obstacle_to_subset
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress, format_duration
 from decentral.launch.run_folder.manifest import Job
@@ -54,10 +54,8 @@ class RecoveringExecutor(ClusterExecutor):
     def lacks_hosts(self) -> bool:
         return self._lacks_hosts
 
-    def use_one_host_per_job(
-        self, eligible_hosts: Sequence[str], slow_hosts: Mapping[str, float] | None = None
-    ) -> None:
-        super().use_one_host_per_job(eligible_hosts, slow_hosts)
+    def use_one_host_per_job(self, eligible_hosts: Sequence[str]) -> None:
+        super().use_one_host_per_job(eligible_hosts)
         self._whole_job_hosts = eligible_hosts
 
     def close(self) -> None:
@@ -84,8 +82,8 @@ class RecoveringExecutor(ClusterExecutor):
             if interruption.count:
                 raise Interrupted("interrupted by the user")
             # A job that is spread over the hosts should not start without one that is about to answer.
-            if self._one_host_per_job or all(each.has_tried for each in missing.values()):
-                if isinstance(result := self._place_on_remaining(job.spec), Placement):
+            if self._whole_jobs is not None or all(each.has_tried for each in missing.values()):
+                if isinstance(result := self._place_on_remaining(job), Placement):
                     return result
                 if time.monotonic() > deadline_s:
                     self._lacks_hosts = True
@@ -99,25 +97,14 @@ class RecoveringExecutor(ClusterExecutor):
             self._poll(display, interruption)
         return super()._place(job, display, interruption)
 
-    def _place_on_remaining(self, spec: JobSpec) -> Placement | str:
+    def _place_on_remaining(self, job: Job) -> Placement | str:
         """Place a job on the hosts that are connected, or return why they are not enough."""
-        facts = {name: connection.facts for name, connection in self._connections.items()}
-        if not (self._eligible_hosts if self._one_host_per_job else facts):
-            return "all hosts are lost"
-        if self._one_host_per_job:
-            return place_by_facts(spec, self._pick_host(spec), facts)
-        for host in self._hosts.hosts:
-            if host.name not in facts and (host.nodes is not None or host.regions is not None):
-                return f"{self._hosts.source} assigns nodes to the lost host {host.name}"
-        remaining = tuple(host for host in self._hosts.hosts if host.name in facts)
-        hosts = self._hosts.model_copy(update={"hosts": remaining})
-        try:
-            problems = check_job_on_hosts(spec, hosts, facts)
-        except ConfigError as error:
-            problems = list(error.problems)
-        if problems:
-            return f"the remaining hosts cannot run all nodes ({problems[0]})"
-        return place_by_facts(spec, hosts, facts)
+        if self._whole_jobs is not None:
+            return (
+                self._place_whole(job, self._whole_jobs) if self._whole_jobs.facts else "all hosts are lost"
+            )
+        facts = {name: self._get_facts(name) for name in self._connections}
+        return find_obstacle_to_subset(job.spec, self._hosts, facts) or self._place_split(job)
 
     def _describe_loss(self, connection: AgentConnection) -> str:
         description = super()._describe_loss(connection)  # This waits for the agent's exit code.
@@ -145,12 +132,14 @@ class RecoveringExecutor(ClusterExecutor):
             if (returned := reconnection.take()) is not None:
                 self._connections[name] = returned
                 self.host_returns += 1
-                if name in self._whole_job_hosts:
-                    self._eligible_hosts[name] = returned.facts
+                if self._whole_jobs is not None and name in self._whole_job_hosts:
+                    self._whole_jobs.facts[name] = self._get_facts(name)
                 display.note(f"host {name} is connected again")
         self._show_refusals(display)
-        for loop in () if self._one_host_per_job else self._running.values():
-            loop.returned_hosts = sorted(self._connections.keys() - set(loop.offered_hosts))
+        for loop in self._running.values() if self._whole_jobs is None else ():
+            returned_hosts = (self._connections.keys() & self._reconnections.keys()) - set(loop.offered_hosts)
+            usable = self._faults.select_hosts(loop.job, self._connections)
+            loop.returned_hosts = sorted(returned_hosts.intersection(usable))
 
     def _show_refusals(self, display: Progress) -> None:
         refusals = {name: each.refusal for name, each in self._missing_hosts.items()}

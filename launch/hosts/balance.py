@@ -73,14 +73,69 @@ def get_start_order(job: JobSpec) -> tuple[int, float]:
     return job.seed, -estimate_work(job)
 
 
-def choose_host(job: JobSpec, speeds: Mapping[str, float], assigned: Mapping[str, Iterable[JobSpec]]) -> str:
-    """Return the host in ``speeds`` that would be the first to finish ``job`` and its ``assigned`` jobs."""
+def choose_host(
+    job: JobSpec,
+    speeds: Mapping[str, float],
+    assigned: Mapping[str, Iterable[JobSpec]],
+    core_speeds: Mapping[str, float] = MappingProxyType({}),
+) -> str:
+    """Return the host in ``speeds`` that would be the first to finish ``job`` and its ``assigned`` jobs.
+
+    ``core_speeds`` holds the relative speed of a core on the hosts that were measured to be slow.
+    """
     loads = {name: sum(map(estimate_work, assigned.get(name, ()))) for name in speeds}
-    return _choose_by_load(estimate_work(job), speeds, loads)
+    return _choose_by_load(job, speeds, loads, core_speeds)[0]
 
 
-def _choose_by_load(work: float, speeds: Mapping[str, float], loads: Mapping[str, float]) -> str:
-    return min(speeds, key=lambda name: ((loads[name] + work) / speeds[name], -speeds[name]))
+def _choose_by_load(
+    job: JobSpec, speeds: Mapping[str, float], loads: Mapping[str, float], core_speeds: Mapping[str, float]
+) -> tuple[str, float]:
+    """Return the host that would be the first to finish ``job`` in addition to its load, and that time."""
+    ends = _estimate_ends(job, speeds, loads, core_speeds)
+    work = estimate_work(job)
+    name = min(speeds, key=lambda name: (ends[name], (loads[name] + work) / speeds[name], -speeds[name]))
+    return name, ends[name]
+
+
+def find_useful_hosts(
+    job: JobSpec,
+    speeds: Mapping[str, float],
+    loads: Mapping[str, float],
+    waiting_work: float,
+    core_speeds: Mapping[str, float],
+) -> list[str]:
+    """Return the hosts in ``speeds`` that would finish ``job`` before the faster hosts have run all jobs.
+
+    Args:
+        job: the job to start.
+        speeds: the speed of each host, in cores.
+        loads: the work that is left of each host's running jobs.
+        waiting_work: the work of all jobs that have not started, including ``job``.
+        core_speeds: as in ``choose_host``.
+    """
+    durations = _estimate_ends(job, speeds, dict.fromkeys(speeds, 0.0), core_speeds)
+    ends = _estimate_ends(job, speeds, loads, core_speeds)
+    useful = []
+    for name in speeds:
+        if faster := [other for other in speeds if durations[other] < durations[name]]:
+            work = waiting_work + sum(loads[other] for other in faster)
+            end_of_all = work / sum(speeds[other] for other in faster)
+            if ends[name] > max(end_of_all, min(ends[other] for other in faster)):
+                continue
+        useful.append(name)
+    return useful
+
+
+def _estimate_ends(
+    job: JobSpec, speeds: Mapping[str, float], loads: Mapping[str, float], core_speeds: Mapping[str, float]
+) -> dict[str, float]:
+    """Estimate when each host would have finished ``job`` in addition to its load."""
+    work = estimate_work(job)
+    alone = _estimate_time_alone(job)
+    return {
+        name: max((loads[name] + work) / speed, alone / core_speeds.get(name, 1.0))
+        for name, speed in speeds.items()
+    }
 
 
 def _estimate_time_alone(job: JobSpec) -> float:
@@ -88,17 +143,22 @@ def _estimate_time_alone(job: JobSpec) -> float:
     return estimate_work(job) / count_usable_cores(job) / (CORES_PER_GPU if may_use_gpu(job) else 1)
 
 
-def estimate_whole_time(jobs: Sequence[JobSpec], speeds: Mapping[str, float]) -> float:
+def estimate_whole_time(
+    jobs: Sequence[JobSpec],
+    speeds: Mapping[str, float],
+    core_speeds: Mapping[str, float] = MappingProxyType({}),
+) -> float:
     """Estimate how long ``jobs`` take if each runs entirely on one of the hosts with these ``speeds``."""
     loads = dict.fromkeys(speeds, 0.0)
     errors = dict.fromkeys(speeds, 0.0)
+    last_end = 0.0
     for job in sorted(jobs, key=get_start_order):
+        name, end = _choose_by_load(job, speeds, loads, core_speeds)
         work = estimate_work(job)
-        name = _choose_by_load(work, speeds, loads)
         loads[name] += work
         errors[name] = max(errors[name], _WORK_ERROR * work)
-    longest_job = max(map(_estimate_time_alone, jobs))
-    return max(longest_job, *((loads[name] + errors[name]) / speed for name, speed in speeds.items()))
+        last_end = max(last_end, end)
+    return max(last_end, *((loads[name] + errors[name]) / speed for name, speed in speeds.items()))
 
 
 def estimate_split_time(
@@ -115,7 +175,7 @@ def estimate_split_time(
         speeds: the speed of each host, in cores.
         fractions: for each job, the fraction of its nodes on each host. By default, they follow the speeds.
         costs: the cost of a split by the name of the arm. By default, messages cost nothing.
-        slowest_core: the relative speed of the slowest core, for which every job waits.
+        slowest_core: the relative speed of the slowest core that gets nodes, for which every job waits.
     """
     if fractions is None:
         fractions = [{name: speed / sum(speeds.values()) for name, speed in speeds.items()}] * len(jobs)

@@ -11,7 +11,7 @@ import shlex
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from ipaddress import ip_address
@@ -127,6 +127,11 @@ class Host(Defaults):
     def target(self) -> str:
         """The name or address under which the launcher reaches this host."""
         return self.address or self.name
+
+    @property
+    def has_assigned_nodes(self) -> bool:
+        """Whether the hosts file says which nodes run on this host."""
+        return self.nodes is not None or self.regions is not None
 
     @property
     def memory_bytes(self) -> int | None:
@@ -463,7 +468,11 @@ class Hosts(Settings):
 
     def only(self, name: str) -> Hosts:
         """Return a copy that contains only the host called ``name``."""
-        return self.model_copy(update={"hosts": tuple(host for host in self.hosts if host.name == name)})
+        return self.select([name])
+
+    def select(self, names: Collection[str]) -> Hosts:
+        """Return a copy that contains only the hosts called ``names``."""
+        return self.model_copy(update={"hosts": tuple(host for host in self.hosts if host.name in names)})
 
     def limit(self, cores: int | None, memory: str | None) -> Hosts:
         """Return a copy in which no host may use more than ``cores`` and ``memory``. None sets no limit."""

@@ -6,14 +6,14 @@ hosts' cores are loaded evenly, and nodes that are close in the emulated network
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Any
 
 from decentral.launch.experiment.run import JobSpec
-from decentral.launch.hosts.balance import estimate_speed
+from decentral.launch.hosts.balance import estimate_speed, get_start_order
 from decentral.launch.hosts.hosts import Host, Hosts
+from decentral.launch.hosts.memory import may_use_gpu
 from decentral.network.colocation import assign_nodes_to_hosts, fill_unknown_cores
 
 
@@ -75,13 +75,14 @@ def place_workers(
     cores: Mapping[str, int] | None = None,
     regions: Sequence[str] | None = None,
     server: bool = False,
+    slow_hosts: Collection[str] = (),
 ) -> Placement:
     """Assign the processes of a job to ``hosts``.
 
     The ``n`` nodes are distributed first, by ``decentral.network.colocation``. A job also has two helper
     processes: the observer evaluates the averaged model, and the timekeeper coordinates the nodes' clocks.
     Both go to the host that then has the fewest processes per core. With ``server``, the job has a server,
-    which goes to that host too.
+    which goes to that host too. These processes avoid the ``slow_hosts``, because all nodes wait for them.
 
     ``cores`` holds the number of cores detected on each host. A host's own ``cores`` setting can lower that
     number. A host with an unknown number is assumed to have as many cores as the smallest known host.
@@ -106,14 +107,19 @@ def place_workers(
         nodes, count = len(nodes_on.get(host.name, ())), counts[host.name]
         return (nodes + len(service_workers)) / count, nodes - count
 
-    host_of |= dict.fromkeys(service_workers, min(hosts, key=load).name)
+    helper_host = min((host for host in hosts if host.name not in slow_hosts), key=load)
+    host_of |= dict.fromkeys(service_workers, helper_host.name)
     return Placement(n, dict(sorted(host_of.items())), usable)
 
 
-def place_job(job: JobSpec, hosts: Hosts, cores: Mapping[str, int] | None = None) -> Placement:
-    """Assign the processes of ``job`` to ``hosts``. ``cores`` holds the detected core count of each host."""
+def place_job(
+    job: JobSpec, hosts: Hosts, cores: Mapping[str, int] | None = None, *, slow_hosts: Collection[str] = ()
+) -> Placement:
+    """Assign the processes of ``job`` to ``hosts``. The other arguments are those of ``place_workers``."""
     server = job.world.server is not None
-    return place_workers(job.arm.nodes, hosts.hosts, cores=cores, regions=job.regions, server=server)
+    return place_workers(
+        job.arm.nodes, hosts.hosts, cores=cores, regions=job.regions, server=server, slow_hosts=slow_hosts
+    )
 
 
 def place_by_facts(
@@ -121,39 +127,54 @@ def place_by_facts(
 ) -> Placement:
     """Assign the processes of ``job`` to ``hosts``, in proportion to the cores or GPUs in their ``facts``.
 
-    The first nodes go to the host number ``turn``, which by default follows from the job's seed. The seeds
-    thus put their leftover nodes and helper processes on different hosts. The placement does not depend on
-    other jobs, because hosts may round differently.
+    A host that was measured to be slow has the fact ``node_share``. It says how many nodes a core of that
+    host gets, relative to a core of the other hosts.
+
+    The first nodes go to the host number ``turn`` among the other hosts. By default, the turn follows from
+    the job's seed alone, so that the results do not depend on other jobs even if hosts round differently.
     """
-    if turn is None:
-        turn = (job.seed - 1) * max(1, job.arm.nodes % len(hosts.hosts))
+    shares = {host.name: facts.get(host.name, {}).get("node_share") for host in hosts.hosts}
+    if all(shares[host.name] is not None for host in hosts.hosts if host.share):  # All fast hosts are lost.
+        shares = dict.fromkeys(shares)
     detected = _get_detected_cores(facts)
     cores = fill_unknown_cores(usable_cores(hosts.hosts, detected))
-    speeds = estimate_speeds(job, hosts, facts)
-    weighted = [
-        host.model_copy(update={"share": speeds[host.name] / cores[host.name]}) for host in hosts.hosts
-    ]
-    first = turn % len(weighted)
-    rotated = (*weighted[first:], *weighted[:first])
-    return place_job(job, hosts.model_copy(update={"hosts": rotated}), detected)
+    fast: list[Host] = []
+    slow: list[Host] = []
+    for host in hosts.hosts:
+        speed = estimate_speed(job, host, cores[host.name], facts.get(host.name, {}))
+        if shares[host.name] is None or may_use_gpu(job):
+            fast.append(host.model_copy(update={"share": speed / cores[host.name]}))
+        else:
+            slow.append(host.model_copy(update={"share": shares[host.name]}))
+    if turn is None:
+        turn = (job.seed - 1) * max(1, job.arm.nodes % len(fast))
+    first = turn % len(fast)
+    ordered = hosts.model_copy(update={"hosts": (*fast[first:], *fast[:first], *slow)})
+    return place_job(job, ordered, detected, slow_hosts=[host.name for host in slow])
 
 
-def estimate_speeds(
-    job: JobSpec,
-    hosts: Hosts,
-    facts: Mapping[str, Mapping[str, Any]],
-    slow_hosts: Mapping[str, float] = MappingProxyType({}),
-) -> dict[str, float]:
-    """Return how fast each of the ``hosts`` trains ``job``, in cores, as far as their ``facts`` are known.
+def plan_turns(jobs: Iterable[JobSpec]) -> dict[tuple[str, int], int]:
+    """Return a turn for ``place_by_facts`` by arm name and seed, so that ``jobs`` load the hosts evenly.
 
-    ``slow_hosts`` holds the relative speed of a core on the hosts that were measured to be slower.
+    With consecutive turns, the leftover nodes of each job go to the hosts that have had the fewest so far.
     """
+    return {(job.arm.name, job.seed): turn for turn, job in enumerate(sorted(jobs, key=get_start_order))}
+
+
+def estimate_speeds(job: JobSpec, hosts: Hosts, facts: Mapping[str, Mapping[str, Any]]) -> dict[str, float]:
+    """Return how fast each of the ``hosts`` trains ``job``, in fast cores, as far as ``facts`` are known."""
     cores = fill_unknown_cores(usable_cores(hosts.hosts, _get_detected_cores(facts)))
+    core_speeds = {} if may_use_gpu(job) else get_core_speeds(facts)
     return {
-        host.name: slow_hosts.get(host.name, 1.0)
+        host.name: core_speeds.get(host.name, 1.0)
         * estimate_speed(job, host, cores[host.name], facts.get(host.name, {}))
         for host in hosts.hosts
     }
+
+
+def get_core_speeds(facts: Mapping[str, Mapping[str, Any]]) -> dict[str, float]:
+    """Return the speed of a core relative to the fastest host, for each host that was measured to be slow."""
+    return {name: each["core_speed"] for name, each in facts.items() if "core_speed" in each}
 
 
 def _get_detected_cores(facts: Mapping[str, Mapping[str, Any]]) -> dict[str, int]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from decentral import probe
-from decentral.errors import PreflightError
+from decentral.errors import ConfigError, PreflightError
 from decentral.files.atomic_write import make_write_error
 from decentral.launch.experiment.run import JobSpec, WorldSpec
 from decentral.launch.experiment.traffic import calculate_traffic
@@ -299,6 +299,20 @@ def check_job_on_hosts(
         name: host_facts["versions"] for name, host_facts in facts.items() if "versions" in host_facts
     }
     return [*problems, *find_version_mismatches(versions), *_check_addresses(facts)]
+
+
+def find_obstacle_to_subset(job: JobSpec, hosts: Hosts, facts: Mapping[str, Facts]) -> str | None:
+    """Return why ``job`` cannot be split over only those of the ``hosts`` that have ``facts``, or None."""
+    if not facts:
+        return "all hosts are lost"
+    for host in hosts.hosts:
+        if host.name not in facts and host.has_assigned_nodes:
+            return f"{hosts.source} assigns nodes to the lost host {host.name}"
+    try:
+        problems = check_job_on_hosts(job, hosts.select(facts), facts)
+    except ConfigError as error:
+        problems = list(error.problems)
+    return f"the remaining hosts cannot run all nodes ({problems[0]})" if problems else None
 
 
 def _check_host(

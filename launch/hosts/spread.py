@@ -16,7 +16,13 @@ from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.balance import SplitCost, estimate_split_time, estimate_whole_time, estimate_work
 from decentral.launch.hosts.hosts import Hosts
 from decentral.launch.hosts.limits import limit_facts
-from decentral.launch.hosts.placement import estimate_speeds, place_by_facts, place_job
+from decentral.launch.hosts.placement import (
+    estimate_speeds,
+    get_core_speeds,
+    place_by_facts,
+    place_job,
+    plan_turns,
+)
 from decentral.launch.hosts.requirements import check_facts, check_job_on_hosts, estimate_host_memory
 
 Spread: TypeAlias = Literal["auto", "runs", "nodes"]
@@ -47,13 +53,11 @@ class SpreadChoice(NamedTuple):
         eligible_hosts: the hosts that can run whole jobs. It is empty if the jobs must be split.
         reason: a clause that says why.
         is_split: whether the nodes of each job are divided among all hosts.
-        slow_hosts: the relative speed of a core on each host that was measured to be slower than others.
     """
 
     eligible_hosts: Sequence[str]
     reason: str
     is_split: bool = False
-    slow_hosts: Mapping[str, float] = MappingProxyType({})
 
     @property
     def whole_job_hosts(self) -> list[str]:
@@ -73,7 +77,7 @@ def propose_spread(
     *,
     inline: bool,
 ) -> SpreadChoice:
-    """Return how to use the hosts if their cores were equally fast, and if messages cost nothing.
+    """Return how to use the hosts if messages cost nothing.
 
     With ``spread="auto"``, jobs stay whole unless they cannot, or splitting promises a clear gain. No
     messages travel between hosts then, and a slow or failed host affects only its own jobs.
@@ -147,24 +151,26 @@ def estimate_speedup(
     facts: Mapping[str, Mapping[str, Any]],
     eligible: Sequence[str],
     *,
-    slow_hosts: Mapping[str, float] = MappingProxyType({}),
     costs: Mapping[str, SplitCost] = MappingProxyType({}),
 ) -> float:
     """Estimate how many times as fast split ``jobs`` are as whole jobs on the ``eligible`` hosts.
 
-    ``slow_hosts`` is explained in ``SpreadChoice``. ``costs`` holds the cost of a split by the arm's name.
+    ``costs`` holds the cost of a split by the arm's name.
     """
-    speeds = estimate_speeds(max(jobs, key=estimate_work), hosts, facts, slow_hosts)
-    by_seed = {(job.arm.nodes, job.seed): job for job in jobs}
-    placements = {key: place_by_facts(job, hosts, facts) for key, job in by_seed.items()}
-    fractions = {
-        key: {name: len(placement.nodes_on(name)) / placement.n for name in speeds}
-        for key, placement in placements.items()
-    }
-    job_fractions = [fractions[job.arm.nodes, job.seed] for job in jobs]
-    slowest_core = min(slow_hosts.values(), default=1.0)
-    split_time = estimate_split_time(jobs, speeds, job_fractions, costs, slowest_core)
-    return estimate_whole_time(jobs, {name: speeds[name] for name in eligible}) / split_time
+    speeds = estimate_speeds(max(jobs, key=estimate_work), hosts, facts)
+    turns = plan_turns(jobs)
+    period = len(hosts.hosts) - sum("node_share" in each for each in facts.values())
+    keys = [(job.arm.nodes, turns[job.arm.name, job.seed] % period) for job in jobs]
+    fractions = {}
+    for (nodes, turn), job in dict(zip(keys, jobs, strict=True)).items():
+        placement = place_by_facts(job, hosts, facts, turn)
+        fractions[nodes, turn] = {name: len(placement.nodes_on(name)) / nodes for name in speeds}
+    core_speeds = get_core_speeds(facts)
+    used = [speed for name, speed in core_speeds.items() if any(each[name] for each in fractions.values())]
+    split_time = estimate_split_time(
+        jobs, speeds, [fractions[key] for key in keys], costs, min(used, default=1)
+    )
+    return estimate_whole_time(jobs, {name: speeds[name] for name in eligible}, core_speeds) / split_time
 
 
 def _find_whole_job_hosts(
@@ -173,13 +179,15 @@ def _find_whole_job_hosts(
     """Return the hosts that can run any one of ``jobs``, and the reason if there are none."""
     if any(job.depends_on_machine_speed for job in jobs):
         return [], "a real-time job needs all cores to keep pace"
-    if any(host.nodes is not None or host.regions is not None for host in hosts.hosts):
+    if any(host.has_assigned_nodes for host in hosts.hosts):
         return [], f"{hosts.source} assigns nodes to hosts"
     problems = {
         host.name: _find_host_problems(_select_longest(jobs), hosts.only(host.name), facts, inline=inline)
         for host in hosts.hosts
         if host.share
     }
+    if not problems:
+        return [], "no host has a share above 0"
     eligible = [name for name in problems if not problems[name]]
     return eligible, "" if eligible else next(iter(problems.values()))[0]
 

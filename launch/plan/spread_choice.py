@@ -1,7 +1,8 @@
 """Choose between whole and split jobs, with the measurements that the choice needs.
 
 Jobs stay whole unless splitting promises a clear gain. The estimate starts from the best case for splitting.
-Each measurement can only lower that hope, so most runs need none.
+Each measurement can only lower that hope. The speeds of the hosts are already among their facts
+(``host_speeds.py``).
 """
 
 from __future__ import annotations
@@ -40,8 +41,6 @@ _BYTE_CPU_S = 6.6e-9
 _MESSAGE_S = 0.0002
 _ROUND_S = 0.01
 """The time that a node loses per message and per round if the timekeeper is on another host."""
-_SAME_SPEED = 0.85
-"""A core counts as fast as the fastest if it has this fraction of its speed, because short trials vary."""
 
 
 class Measurements(Protocol):
@@ -108,46 +107,44 @@ def _check_gain(
     """Return the choice for jobs that could stay whole, and that a split would speed up in the best case."""
     longest = max(jobs, key=estimate_work)
     try:
-        sample_s = _time_sample(longest, hosts, measurements)
-    except RunFailed as error:  # A host that cannot train would also fail every split job.
+        work_per_s = longest.world.outline.parameters / _find_fastest_sample_s(longest, facts, measurements)
+    except RunFailed as error:
         return SpreadChoice(eligible, f"a trial of the training failed ({str(error).splitlines()[0]})")
-    fastest_s = min(sample_s.values())
-    slow = {name: fastest_s / each for name, each in sample_s.items() if fastest_s / each < _SAME_SPEED}
-    if any(host.share not in (0, 1) for host in hosts.hosts):
-        slow = {}  # The user has stated the speeds.
-    work_per_s = longest.world.outline.parameters / fastest_s
-
-    def keep_whole(reason: str) -> SpreadChoice:
-        return SpreadChoice(eligible, reason, slow_hosts=slow)
-
     arms = {job.arm.name: job for job in jobs}
     sent = {name: _estimate_sent_bytes(job, hosts, facts) for name, job in arms.items()}
 
-    def estimate(link_bps: float, slow_hosts: Mapping[str, float]) -> float:
+    def estimate(link_bps: float) -> float:
         costs = {name: _estimate_cost(job, sent[name], link_bps, work_per_s) for name, job in arms.items()}
-        return estimate_speedup(jobs, hosts, facts, eligible, slow_hosts=slow_hosts, costs=costs)
+        return estimate_speedup(jobs, hosts, facts, eligible, costs=costs)
 
     total_bytes = sum(sum(sent[job.arm.name]) * job.footprint.rounds for job in jobs)
     amount = f"about {format_bytes(total_bytes)}" if total_bytes else "their models"
-    if estimate(inf, {}) < MIN_SPEEDUP:
-        return keep_whole(f"sending {amount} between the hosts would cost more than splitting saves")
-    if estimate(inf, slow) < MIN_SPEEDUP:
-        name = min(slow, key=slow.__getitem__)
-        return keep_whole(f"split jobs would wait for {name}, which is {1 / slow[name]:.1f} times slower")
+    if estimate(inf) < MIN_SPEEDUP:
+        reason = f"sending {amount} between the hosts would cost more than splitting saves"
+        return SpreadChoice(eligible, reason)
     links = measurements.test_links(required=False)
     if links.problems:
-        return keep_whole(links.problems[0])
-    if (speedup := estimate(links.bits_per_s, slow)) < MIN_SPEEDUP:
-        return keep_whole(f"split jobs would send {amount} over links of {links.bits_per_s / 1e6:.0f} Mbit/s")
+        return SpreadChoice(eligible, links.problems[0])
+    if (speedup := estimate(links.bits_per_s)) < MIN_SPEEDUP:
+        reason = f"split jobs would send {amount} over links of {links.bits_per_s / 1e6:.0f} Mbit/s"
+        return SpreadChoice(eligible, reason)
     return SpreadChoice(eligible, f"that should be {speedup:.1f} times as fast as whole jobs", is_split=True)
 
 
-def _time_sample(job: JobSpec, hosts: Hosts, measurements: Measurements) -> Mapping[str, float]:
-    """Return the seconds that a core of each host needs for a sample. A GPU job is not timed."""
-    if not (may_use_gpu(job) or job.training.untrained):
-        return measurements.time_sample(job)
-    model_s = 8 * FLOAT_BYTES * job.world.outline.parameters / ASSUMED_LINK_BPS
-    return {host.name: model_s / SAMPLES_PER_SENT_MODEL for host in hosts.hosts}
+def _find_fastest_sample_s(
+    job: JobSpec, facts: Mapping[str, Mapping[str, Any]], measurements: Measurements
+) -> float:
+    """Return the seconds that the fastest core needs for a sample. A GPU job is not timed."""
+    if not can_be_timed(job):
+        model_s = 8 * FLOAT_BYTES * job.world.outline.parameters / ASSUMED_LINK_BPS
+        return model_s / SAMPLES_PER_SENT_MODEL
+    known: list[float] = [each["sample_s"] for each in facts.values() if "sample_s" in each]
+    return min(known or measurements.time_sample(job).values())
+
+
+def can_be_timed(job: JobSpec) -> bool:
+    """Return whether ``job`` trains, and does so on the CPU."""
+    return not (may_use_gpu(job) or job.training.untrained)
 
 
 def _estimate_sent_bytes(job: JobSpec, hosts: Hosts, facts: Mapping[str, Mapping[str, Any]]) -> list[float]:

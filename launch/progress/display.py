@@ -502,6 +502,18 @@ class Progress:
         """Show a note or a warning to the user, with its level."""
         self.note(str(note))
 
+    def warn_about_hosts(self, text: str) -> None:
+        """Show a warning about the hosts once. The report repeats it."""
+        self.note_once(str(Note.warning(text)))
+        self.host_differences.append(text)
+
+    def estimate_done_fraction(self, arm: str, seed: int) -> float:
+        """Return the fraction of its rounds that a job has finished, or 0 if that is unknown."""
+        job = self.jobs.get((arm, seed))
+        if job is None or not (expected := job.count_expected_rounds()):
+            return 0.0
+        return min(1.0, job.rounds.total() / expected)
+
     def note_once(self, text: str) -> None:
         """Show a message to the user, unless this method has shown it before."""
         if text not in self._shown_notes:

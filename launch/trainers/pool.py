@@ -54,7 +54,7 @@ from decentral.launch.trainers.devices import find_devices
 from decentral.launch.trainers.dispatch import Dispatcher, PendingRequest, PoolJob, TrainerProcess
 from decentral.launch.trainers.fingerprint import compute_fingerprint
 from decentral.launch.trainers.local import load_learning, load_task
-from decentral.launch.trainers.sample_time import measure_sample_s
+from decentral.launch.trainers.sample_time import try_training
 from decentral.launch.trainers.server import Trainer
 from decentral.launch.trainers.slots import Slots
 from decentral.launch.trainers.step_settings import get_step_settings
@@ -266,10 +266,8 @@ class TrainerPool:
                     import_user_modules(command.modules)
                 case protocol.CountGpus():
                     reply = protocol.CountGpus(len(list_gpus()))
-                case protocol.TimeTraining():
-                    training = deserialize(command.training)
-                    sample_s = measure_sample_s(training, self._load_task(training))
-                    reply = protocol.Measured({"sample_s": sample_s})
+                case protocol.TryTraining():
+                    reply = try_training(command, self._tasks)
                 case protocol.LoadData():
                     reply = self._load_data(command)
                 case protocol.ExportLearners(job):

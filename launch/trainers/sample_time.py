@@ -1,4 +1,4 @@
-"""Time a few training steps, so that the launcher can decide how to divide the work among hosts."""
+"""Try a few training steps, so that the launcher can decide how to divide the work among hosts."""
 
 from __future__ import annotations
 
@@ -14,11 +14,14 @@ from threadpoolctl import threadpool_limits
 
 from decentral.breakpoints import skip_breakpoints
 from decentral.errors import RunFailed
+from decentral.launch.experiment.pickling import deserialize
 from decentral.launch.experiment.run import TrainingSpec
 from decentral.launch.process.failure import error_report
 from decentral.launch.process.forking import fork
 from decentral.launch.process.torch_children import can_fork_torch
-from decentral.launch.protocol import FROM_POOL, ErrorReport, FromPool, Measured
+from decentral.launch.protocol import FROM_POOL, ErrorReport, FromPool, Measured, TryTraining
+from decentral.launch.trainers.fingerprint import compute_fingerprint
+from decentral.launch.trainers.local import load_learning, load_task
 from decentral.seeding import Seeds
 from decentral.system import CAN_FORK_AFTER_TORCH
 from decentral.training.interfaces import LoadedTask
@@ -26,6 +29,16 @@ from decentral.transport.channels import Channel
 
 _MIN_TIMED_S = 0.05
 _TIMINGS = 3
+LONG_STEP_S = 0.1
+"""A step that takes this long is timed only once, because short disturbances hardly affect it."""
+
+
+def try_training(command: TryTraining, tasks: dict[str, LoadedTask]) -> Measured:
+    """Carry out the launcher's ``command`` on this host. ``tasks`` is the cache of loaded tasks."""
+    training = deserialize(command.training, command.paths)
+    if command.timed:
+        return Measured({"sample_s": measure_sample_s(training, load_task(training, tasks))})
+    return Measured({"digest": compute_fingerprint(load_learning(training, tasks)).digest})
 
 
 def measure_sample_s(training: TrainingSpec, loaded: LoadedTask) -> float:
@@ -81,5 +94,7 @@ def _time_steps(training: TrainingSpec, loaded: LoadedTask) -> float:
         return elapsed_s / (calls * steps)
 
     learner.train(1, rng)  # The first step may compile the model.
-    steps_per_call = min(round_steps, ceil(_MIN_TIMED_S / time_step_s(1)))
+    if (step_s := time_step_s(1)) >= LONG_STEP_S:
+        return step_s / batch
+    steps_per_call = min(round_steps, ceil(_MIN_TIMED_S / step_s))
     return median(time_step_s(steps_per_call) for _ in range(_TIMINGS)) / batch

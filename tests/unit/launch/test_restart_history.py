@@ -34,14 +34,14 @@ def fail(history: RestartHistory, job: Job, times: int) -> list[bool]:
         ("restart", [KILLED] * 6, FIVE_RESTARTS),
         ("restart", [HOST_LOST] * 6, FIVE_RESTARTS),
         ("restart", [CRASHED], [False]),
-        ("restart", [HOST_UNFIT, KILLED, HOST_UNFIT], [True, True, False]),
+        ("restart", [HOST_UNFIT] * 9 + [KILLED], [True] * 10),
         ("restart", [HOST_LOST, HOST_UNFIT], [True, True]),
         ("stop", [KILLED], [False]),
         ("stop", [HOST_LOST, HOST_LOST], [True, False]),
         ("continue", [KILLED], [False]),
     ],
 )
-def test_outside_causes_allow_five_restarts_and_other_host_failures_allow_one_move(
+def test_outside_causes_allow_five_restarts_and_a_lost_host_allows_one_move(
     policy: str, outcomes: list[Outcome], restarts: list[bool], tmp_path: Path
 ) -> None:
     job = make_job(tmp_path, run={"on_node_failure": policy})

@@ -2,74 +2,30 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
-from pathlib import Path
-
 import pytest
 
 from decentral.errors import PreflightError, RunFailed
-from decentral.launch.experiment.run import Footprint
-from decentral.launch.hosts.balance import choose_host
 from decentral.launch.hosts.hosts import Host, Hosts
-from decentral.launch.hosts.placement import estimate_speeds
 from decentral.launch.hosts.spread import LinkReport
+from decentral.launch.plan.host_speeds import add_speeds
 from decentral.launch.plan.spread_choice import choose_spread
-from tests.support.fake_jobs import make_job
+from tests.support.given_hosts import GivenMeasurements, make_hosts, make_jobs
 
 BLOCKED = LinkReport(["h1 cannot connect to h2: timed out"])
 
 
-@dataclass
-class GivenMeasurements:
-    """Hosts that need ``sample_s`` for a sample, apart from the ``slowdowns``. Requests are recorded."""
-
-    hosts: Hosts
-    sample_s: float = 0.001
-    slowdowns: dict[str, float] = field(default_factory=dict)
-    links: LinkReport = field(default_factory=lambda: LinkReport((), 1e9))
-    requests: list[str] = field(default_factory=list)
-
-    def time_sample(self, job):
-        self.requests.append("time")
-        return {host.name: self.sample_s * self.slowdowns.get(host.name, 1) for host in self.hosts.hosts}
-
-    def test_links(self, *, required):
-        self.requests.append("links")
-        return self.links
-
-
-def make_hosts(count, cores, **keys):
-    hosts = tuple(Host(name=f"h{i}", cores=cores, **keys) for i in range(1, count + 1))
-    return Hosts(hosts=hosts, source="hosts.toml")
-
-
-def make_jobs(rounds, *, nodes, samples=1000, values=1000):
-    """Return a job of D-PSGD with degree 4 for each number of ``rounds``."""
-    tables = {
-        "algorithm": {"name": "dpsgd"},
-        "fragments": {"count": 1},
-        "topology": {"name": "regular", "degree": 4},
-        "data": {"name": "quadratic", "d": values},
-    }
-    spec = make_job(Path(), nodes=nodes, **tables).spec
-    footprint = Footprint(messages=4, received_models=4, samples_per_round=samples)
-    return [
-        replace(spec.with_arm_name(f"arm {index}"), footprint=footprint._replace(rounds=count))
-        for index, count in enumerate(rounds)
-    ]
-
-
 def choose(jobs, measurements, spread="auto"):
-    return choose_spread(jobs, measurements.hosts, {}, spread, measurements)
+    facts = add_speeds(jobs, measurements.hosts, {}, measurements)
+    return choose_spread(jobs, measurements.hosts, facts, spread, measurements)
 
 
-def test_jobs_that_load_the_hosts_evenly_stay_whole_without_any_measurement():
+def test_jobs_that_load_the_hosts_evenly_stay_whole_without_a_test_of_the_links():
     measurements = GivenMeasurements(make_hosts(3, 2))
     choice = choose(make_jobs([4] * 6, nodes=6), measurements)
     assert choice.describe(6) == (
         "each of the 6 jobs runs entirely on one of 3 hosts, because splitting promises no clear gain"
     )
-    assert measurements.requests == []
+    assert measurements.requests == ["time"]
 
 
 def test_four_jobs_are_split_over_three_equal_hosts():
@@ -87,22 +43,6 @@ def test_five_algorithms_are_split_over_three_hosts():
 def test_five_algorithms_are_split_over_ten_hosts_although_the_timings_vary():
     measurements = GivenMeasurements(make_hosts(10, 16), slowdowns={"h2": 1.1, "h7": 1.3})
     assert choose(make_jobs([12, 12, 12, 2, 2], nodes=30), measurements).is_split
-
-
-@pytest.mark.parametrize("slow", ["h1", "h2", "h3"])
-def test_a_slow_host_keeps_the_jobs_whole_and_gets_only_one_of_them(slow):
-    """Split jobs would take 4 / 3 * 2 job lengths. Whole jobs take 2 if the slow host gets only one."""
-    jobs = make_jobs([4] * 4, nodes=6)
-    hosts = make_hosts(3, 2)
-    choice = choose(jobs, GivenMeasurements(hosts, slowdowns={slow: 2}))
-    assert not choice.is_split
-    assert choice.reason == f"split jobs would wait for {slow}, which is 2.0 times slower"
-    speeds = estimate_speeds(jobs[0], hosts, {}, choice.slow_hosts)
-    assigned = {name: [] for name in speeds}
-    for job in jobs:
-        assigned[choose_host(job, speeds, assigned)].append(job)
-    assert len(assigned[slow]) <= 1
-    assert max(map(len, assigned.values())) == 2
 
 
 def test_a_share_in_the_hosts_file_replaces_the_measured_speed():
@@ -138,7 +78,7 @@ def test_jobs_that_must_be_split_are_refused_behind_a_firewall():
         PreflightError, match=r"--spread nodes.*\nh1 cannot connect to h2.*\n.*range of TCP ports"
     ):
         choose(make_jobs([4], nodes=12), measurements, "nodes")
-    assert measurements.requests == ["links"]
+    assert measurements.requests == ["time", "links"]
 
 
 def test_jobs_stay_whole_if_a_host_cannot_train():

@@ -1,0 +1,152 @@
+"""Find the slow hosts of a run, and decide how many nodes of a split job they get.
+
+The results are added to the facts of the hosts, from which the placement works:
+
+* ``sample_s``: the seconds that a core needs to train on one sample of the longest job.
+* ``core_speed``: the speed of a core relative to the fastest host. Only slow hosts have this fact.
+* ``node_share``: the nodes per core that a slow host gets, relative to the other hosts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from math import ceil
+from typing import Any, TypeAlias
+
+from decentral.errors import RunFailed
+from decentral.launch.experiment.run import JobSpec
+from decentral.launch.hosts.balance import estimate_work
+from decentral.launch.hosts.hosts import Hosts
+from decentral.launch.hosts.placement import estimate_speeds, get_core_speeds, place_by_facts
+from decentral.launch.hosts.requirements import check_facts, estimate_host_memory
+from decentral.launch.plan.spread_choice import Measurements, can_be_timed
+from decentral.launch.trainers.sample_time import LONG_STEP_S
+
+_Facts: TypeAlias = Mapping[str, Mapping[str, Any]]
+
+_SAME_SPEED = 0.8
+"""A core counts as fast as the fastest if it has this fraction of its speed, because short trials vary."""
+_TRIALS = 3
+"""A host counts as slow only if it is slow in this many trials in a row."""
+_NEGLIGIBLE_S = 2.0
+"""The speeds are ignored if the slowest host alone would need less than this time for all training."""
+
+
+def add_speeds(jobs: Sequence[JobSpec], hosts: Hosts, facts: _Facts, measurements: Measurements) -> _Facts:
+    """Time the training of the longest job on the ``hosts``, and return their ``facts`` with the results."""
+    longest = max(jobs, key=estimate_work)
+    has_assigned_nodes = any(host.has_assigned_nodes for host in hosts.hosts)
+    has_stated_speeds = any(host.share not in (0, 1) for host in hosts.hosts)
+    if len(hosts.hosts) == 1 or has_assigned_nodes or has_stated_speeds:
+        return facts
+    if not can_be_timed(longest) or any(job.depends_on_machine_speed for job in jobs):
+        return facts
+    try:
+        sample_s = measurements.time_sample(longest)
+    except RunFailed:  # The jobs will fail for the same reason, and report it.
+        return facts
+    result = {name: dict(facts.get(name, {})) for name in (host.name for host in hosts.hosts)}
+    for name, seconds in sample_s.items():
+        result[name]["sample_s"] = seconds
+    cores = estimate_speeds(longest, hosts, facts)
+    total_work = sum(map(estimate_work, jobs))
+    samples = total_work / longest.world.outline.parameters
+    if all(samples * seconds / cores[name] < _NEGLIGIBLE_S for name, seconds in sample_s.items()):
+        return result
+    speeds = _merge_similar(_find_slow_hosts(longest, sample_s, measurements))
+    for name, speed in speeds.items():
+        result[name]["core_speed"] = speed
+    parallel_jobs = total_work / estimate_work(longest)
+    shares = divide_nodes(longest.arm.nodes, parallel_jobs, cores, speeds)
+    shared = {name: each | {"node_share": shares[name]} for name, each in result.items() if name in shares}
+    return result | shared if shared and _has_room(jobs, hosts, result | shared) else result
+
+
+def _find_slow_hosts(
+    job: JobSpec, sample_s: Mapping[str, float], measurements: Measurements
+) -> dict[str, float]:
+    """Return the relative speed of each slow host, given the result ``sample_s`` of a first trial."""
+    speeds = _select_slow(sample_s)
+    with suppress(RunFailed):
+        for _ in range(_TRIALS - 1):
+            if all(sample_s[name] * job.training.sgd.batch >= 4 * LONG_STEP_S for name in speeds):
+                break  # No host is slow, or further trials would delay the run.
+            again = _select_slow(measurements.time_sample(job))
+            speeds = {name: max(speed, again[name]) for name, speed in speeds.items() if name in again}
+    return speeds
+
+
+def _select_slow(sample_s: Mapping[str, float]) -> dict[str, float]:
+    speeds = {name: min(sample_s.values()) / seconds for name, seconds in sample_s.items()}
+    return {name: speed for name, speed in speeds.items() if speed < _SAME_SPEED}
+
+
+def _merge_similar(speeds: Mapping[str, float]) -> dict[str, float]:
+    """Give slow hosts of about equal speed the same speed, so that noise does not decide their order."""
+    merged = dict(speeds)
+    slowest_of_group = 0.0
+    for name in sorted(speeds, key=speeds.__getitem__):
+        if slowest_of_group < _SAME_SPEED * speeds[name]:
+            slowest_of_group = speeds[name]
+        merged[name] = slowest_of_group
+    return merged
+
+
+def divide_nodes(
+    nodes: int, parallel_jobs: float, cores: Mapping[str, float], core_speeds: Mapping[str, float]
+) -> dict[str, float]:
+    """Return the ``node_share`` of each slow host.
+
+    Each node goes to the host that would finish a round first. A slow host is judged by its busiest core,
+    and the fast hosts by their average core. A slow host thus gets a node only if that cannot delay a round.
+
+    Args:
+        nodes: the nodes of a job.
+        parallel_jobs: how many such jobs run at the same time.
+        cores: the usable cores of each host.
+        core_speeds: the relative speed of a core on each slow host.
+    """
+    fast_cores = sum(count for name, count in cores.items() if name not in core_speeds)
+    fast_nodes = 0
+    counts = dict.fromkeys(core_speeds, 0)
+
+    def estimate_round(name: str) -> tuple[float, float]:
+        nodes_per_core = parallel_jobs * (counts[name] + 1) / cores[name]
+        return ceil(nodes_per_core) / core_speeds[name], nodes_per_core
+
+    for _ in range(nodes if counts else 0):
+        name = min(counts, key=estimate_round)
+        if fast_nodes and estimate_round(name)[0] < parallel_jobs * (fast_nodes + 1) / fast_cores:
+            counts[name] += 1
+        else:
+            fast_nodes += 1
+    return {name: count / cores[name] * fast_cores / fast_nodes for name, count in counts.items()}
+
+
+def _has_room(jobs: Sequence[JobSpec], hosts: Hosts, facts: _Facts) -> bool:
+    """Return whether each host has the memory and the other resources for its part of any split job."""
+    arm_jobs = {job.arm.name: job for job in jobs}.values()
+    for job in arm_jobs:
+        placement = place_by_facts(job, hosts, facts)
+        for name in placement.cores:
+            free_bytes = facts[name].get("memory_available")
+            needed = estimate_host_memory(job, placement, name, free_bytes=free_bytes)
+            if free_bytes is not None and needed.total > free_bytes:
+                return False
+    return not check_facts(arm_jobs, hosts, facts)
+
+
+def describe_slow_hosts(
+    jobs: Sequence[JobSpec], hosts: Hosts, facts: _Facts, *, split: bool
+) -> Iterator[str]:
+    """Yield a sentence about each slow host. ``split`` says whether the jobs are split over the hosts."""
+    longest = max(jobs, key=estimate_work)
+    for name, speed in get_core_speeds(facts).items():
+        effect = "so it gets a job only if that does not delay the run"
+        if split and "node_share" in facts[name]:
+            count = len(place_by_facts(longest, hosts, facts).nodes_on(name))
+            effect = f"so it gets {count or 'none'} of the {longest.arm.nodes} nodes"
+        elif split:
+            effect = "but the other hosts have no room for its nodes"
+        yield f"host {name} trains {1 / speed:.1f} times slower than the fastest host, {effect}"

@@ -1,0 +1,177 @@
+"""Tests of which jobs go to hosts that are slow, broken or absent. No test starts a process."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from decentral.launch import protocol
+from decentral.launch.hosts.hosts import Host
+from decentral.launch.hosts.placement_plan import PlacementPlan, StoredPlacement
+from tests.support.fake_fleet import Fleet
+from tests.support.fake_jobs import make_job
+from tests.support.given_hosts import make_jobs
+
+
+@pytest.fixture
+def fleet(tmp_path, monkeypatch):
+    return Fleet(tmp_path, monkeypatch)
+
+
+def start_hosts(fleet, names, *, whole, plan=None, cores=2):
+    fleet.start(*(Host(name=name, cores=cores) for name in names))
+    fleet.executor.plan = plan or PlacementPlan()
+    if whole:
+        fleet.executor.use_one_host_per_job(list(names))
+
+
+def list_running(fleet):
+    return [loop for loop in fleet.loops if not loop.is_over]
+
+
+def start_waiting(fleet, waiting):
+    """Start jobs as the scheduler does."""
+    executor = fleet.executor
+    while waiting and len(list_running(fleet)) < executor.max_concurrent_jobs(waiting, cores=4):
+        if (job := executor.select_job(waiting, fleet.display)) is None:
+            return
+        waiting.remove(job)
+        executor.start_job(job, fleet.display, fleet.interruption)
+
+
+def time_whole_jobs(fleet, job_count, slowdowns, nodes, cores):
+    """Return how long equal jobs take, in units of one node's work on a fast core."""
+    facts = {name: {"core_speed": 1 / slowdown} for name, slowdown in slowdowns.items() if slowdown > 1}
+    start_hosts(fleet, slowdowns, whole=True, plan=PlacementPlan(facts), cores=cores)
+    waiting = [replace(make_job(fleet.folder), spec=spec) for spec in make_jobs([9] * job_count, nodes=nodes)]
+    left = {job.arm.name: 1.0 for job in waiting}
+    fleet.display.estimate_done_fraction = lambda arm, seed: 1 - left[arm]
+    elapsed = 0.0
+    while left:
+        start_waiting(fleet, waiting)
+        running = {loop.job.arm.name: loop for loop in list_running(fleet)}
+        sharing = Counter(loop.hosts[0] for loop in running.values())
+        lengths = {
+            arm: slowdowns[loop.hosts[0]] * max(1, sharing[loop.hosts[0]] * nodes / cores)
+            for arm, loop in running.items()
+        }
+        first = min(running, key=lambda arm: left[arm] * lengths[arm])
+        step = left[first] * lengths[first]
+        elapsed += step
+        for arm in running:
+            left[arm] -= step / lengths[arm]
+        running[first].end("done")
+        fleet.clock.now_s = 0
+        fleet.wait_for_outcome()
+        del left[first]
+    return elapsed
+
+
+@pytest.mark.parametrize("slowdown", [1.5, 3, 10])
+@pytest.mark.parametrize("job_count", [1, 5, 13])
+@pytest.mark.parametrize(("nodes", "cores"), [(8, 2), (5, 16)])
+def test_a_slow_host_does_not_delay_whole_jobs(nodes, cores, job_count, slowdown, fleet):
+    fast = {"b": 1, "c": 1, "d": 1}
+    before = time_whole_jobs(fleet, job_count, fast, nodes, cores)
+    assert time_whole_jobs(fleet, job_count, {"a": slowdown} | fast, nodes, cores) <= before + 1e-9
+
+
+def test_a_slow_host_helps_with_a_long_queue(fleet):
+    """A fast host needs 4 units for a job. With half its speed, the slow host takes 10 of the 30 jobs."""
+    assert time_whole_jobs(fleet, 30, {"a": 2, "b": 1}, nodes=8, cores=2) == pytest.approx(20 * 4)
+
+
+def test_a_repeated_job_waits_for_the_host_that_ran_it(fleet):
+    stored = {("arm", seed): StoredPlacement({"b" if seed < 4 else "a": ()}) for seed in range(1, 5)}
+    waiting = [make_job(fleet.folder, seed, name="arm") for seed in range(1, 5)]
+    start_hosts(fleet, "ab", whole=True, plan=PlacementPlan(stored=stored), cores=1)
+    start_waiting(fleet, waiting)
+    assert [(loop.job.seed, *loop.hosts) for loop in fleet.loops] == [(1, "b"), (2, "b"), (4, "a")]
+
+
+def run_jobs(fleet, job_count, find_messages):
+    """Run jobs until they are done or have failed for good, and return their outcomes.
+
+    ``find_messages`` returns what a host sends about a job. The job fails if a host sends anything.
+    """
+    waiting = [make_job(fleet.folder, seed, nodes=6) for seed in range(job_count)]
+    outcomes = []
+    while waiting or list_running(fleet):
+        start_waiting(fleet, waiting)
+        loop = list_running(fleet)[0]
+        number = fleet.loops.index(loop) + 1
+        state = "done"
+        for name in loop.hosts:
+            if messages := find_messages(name):
+                state = "failed"
+                fleet.send(name, number, messages)
+        loop.end(state, "no data\nmore details", 2)
+        fleet.clock.now_s = 0
+        outcome = fleet.wait_for_outcome()
+        if outcome.host_lost:
+            waiting.insert(0, loop.job)
+        else:
+            outcomes.append(outcome.state)
+    return outcomes
+
+
+ERRORS = [protocol.ErrorReport("no data", 2), protocol.Failed(0, "no data"), protocol.Exited(0, -4, "")]
+
+
+@pytest.mark.parametrize("whole", [True, False])
+@pytest.mark.parametrize("error", ERRORS)
+def test_no_job_fails_because_of_hosts_on_which_all_jobs_fail_at_once(error, whole, fleet):
+    start_hosts(fleet, "abc", whole=whole, cores=1)
+    assert run_jobs(fleet, 20, lambda name: [error] * (name != "b")) == ["done"] * 20
+    assert len(fleet.loops) <= 20 + 2 * 8  # Only the first eight jobs reach the two bad hosts.
+    warnings = sorted(fleet.display.host_differences)
+    assert [warning[:29] for warning in warnings] == [f"host {name} is left out of the run" for name in "ac"]
+    assert all(warning.endswith("failed there but not on other hosts (no data)") for warning in warnings)
+
+
+@pytest.mark.parametrize("whole", [True, False])
+def test_no_host_is_blamed_for_code_that_fails_everywhere(whole, fleet):
+    start_hosts(fleet, "abc", whole=whole, cores=1)
+    assert run_jobs(fleet, 20, lambda name: ERRORS[:1]) == ["failed"] * 20
+    assert len(fleet.loops) <= 20 + 2 * 8
+    assert fleet.display.host_differences == []
+    assert run_jobs(fleet, 6, lambda name: []) == ["done"] * 6
+    assert {name for loop in fleet.loops[-6:] for name in loop.hosts} == set("abc")
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [[protocol.RoundDone(0, 1, None), ERRORS[1]], [protocol.Failed(0, "waited", timed_out=True)]],
+    ids=["after a round", "waiting for others"],
+)
+def test_other_failures_are_not_tried_on_further_hosts(messages, fleet):
+    start_hosts(fleet, "abc", whole=True)
+    assert run_jobs(fleet, 1, lambda name: messages) == ["failed"]
+    assert len(fleet.loops) == 1
+
+
+def test_a_job_leaves_a_host_that_keeps_killing_it(fleet):
+    start_hosts(fleet, "ab", whole=True)
+    hosts = []
+    for number in range(1, 5):
+        hosts += fleet.start_job()
+        loop = fleet.loops[-1]
+        fleet.send(hosts[-1], number, [protocol.RoundDone(0, 1, None), protocol.Exited(0, -9, "")])
+        loop.end("failed", "killed", 4, restartable=True)
+        fleet.wait_for_outcome()
+    assert hosts == ["a", "a", "a", "b"]
+
+
+def test_a_job_with_assigned_nodes_does_not_leave_its_host(fleet):
+    fleet.start(Host(name="a", nodes=(0,)), Host(name="b"))
+    assert run_jobs(fleet, 1, lambda name: ERRORS[:1] * (name == "a")) == ["failed"]
+
+
+def test_an_absent_host_is_left_out_with_one_warning(fleet):
+    fleet.start(Host(name="a"), Host(name="b"), Host(name="c"), absent={"b": "no route to host"})
+    assert fleet.start_job() == fleet.start_job() == ["a", "c"]
+    text = "host b does not answer, and is left out of the run (no route to host)"
+    assert fleet.display.notes == [f"WARNING: {text}"]
+    assert set(fleet.display.host_differences) == {text}
