@@ -51,7 +51,7 @@ RESULT_PACKAGES = ("torch", "numpy", "pyzmq", "msgpack", "networkx", "scikit-lea
 READY_FILE = ".ready"
 """The name of the marker file that says that all packages of a folder are installed and importable."""
 KEEP_UNUSED_S = 30 * 86400
-"""Copied code and packages are deleted after they have not been used for this long."""
+"""Copied code, packages and built-in datasets are deleted after they have not been used for this long."""
 MAX_SHOWN_PORTS = 5
 
 # -- hardware and software
@@ -164,6 +164,8 @@ class MemoryCgroup(NamedTuple):
     """How often the cgroup reached its limit. In cgroup v2, only failed allocations count."""
     used_bytes: int | None = None
     """The memory in use, without the page cache, which the kernel can reclaim."""
+    high_bytes: int | None = None
+    """The usage above which the kernel slows the processes down (``memory.high``). It kills none of them."""
 
 
 def memory_cgroups(root: Path = Path("/")) -> Iterator[MemoryCgroup]:
@@ -189,7 +191,7 @@ def memory_cgroups(root: Path = Path("/")) -> Iterator[MemoryCgroup]:
                 read_number(folder / "memory.stat", f"{prefix}{kind}active_file") for kind in ("", "in")
             )
             used = max(0, used - sum(size or 0 for size in cache_sizes))
-        yield MemoryCgroup(limit, kills, hits, used)
+        yield MemoryCgroup(limit, kills, hits, used, read_number(folder / "memory.high"))
 
 
 def cpu_quota(root: Path = Path("/")) -> float | None:
@@ -243,9 +245,10 @@ def _cgroups(root: Path, controller: str) -> Iterator[tuple[int, Path]]:
 def memory_available(root: Path = Path("/")) -> int:
     """Return the bytes of memory that this process can still use, within all its cgroup limits."""
     headroom = [
-        max(0, cgroup.limit_bytes - cgroup.used_bytes)
+        max(0, limit_bytes - cgroup.used_bytes)
         for cgroup in memory_cgroups(root)
-        if cgroup.limit_bytes is not None and cgroup.used_bytes is not None
+        for limit_bytes in (cgroup.limit_bytes, cgroup.high_bytes)
+        if limit_bytes is not None and cgroup.used_bytes is not None
     ]
     return min([read_number(root / "proc/meminfo", "MemAvailable:", 1024) or 0, *headroom])
 
@@ -578,7 +581,49 @@ def _is_up_to_date(path: str, entry: FileEntry) -> bool:
     return status.st_size == entry.size and status.st_mtime_ns // 10**9 == entry.mtime_ns // 10**9
 
 
+class DatasetPart(NamedTuple):
+    """A file of a dataset, or a folder of images, whose list of files would be too long to send in each run.
+
+    Attributes:
+        name: the path, relative to the data folder.
+        size: the size in bytes.
+        file_count: the number of files in a folder, or 0 for a file.
+    """
+
+    name: str
+    size: int
+    file_count: int
+
+
+def list_visible(folder: str | Path) -> list[str]:
+    """Return the sorted names in ``folder``, without those of hidden files."""
+    return sorted(name for name in os.listdir(folder) if not name.startswith("."))
+
+
+def count_missing_bytes(folder: str, parts: Iterable[Sequence[Any]]) -> int:
+    """Return about how many bytes of a dataset ``folder`` lacks. The result is 0 only if it lacks no file.
+
+    Each of ``parts`` is given as the fields of a ``DatasetPart``.
+    """
+    missing_bytes = 0
+    for name, size, file_count in parts:
+        path = os.path.join(folder, name)
+        fraction = 0.0
+        with suppress(OSError):
+            if file_count:
+                fraction = min(1.0, len(list_visible(path)) / file_count)
+            elif os.access(path, os.R_OK) and os.path.getsize(path) == size:
+                fraction = 1.0
+        missing_bytes += math.ceil(max(1, size) * (1 - fraction))
+    return missing_bytes
+
+
 # -- requests
+
+
+def greet(request: dict[str, Any]) -> dict[str, Any]:
+    """Return an empty answer, which shows that the login has worked."""
+    return {}
 
 
 def look(request: dict[str, Any]) -> dict[str, Any]:
@@ -625,13 +670,24 @@ def look(request: dict[str, Any]) -> dict[str, Any]:
         "cpu_index": _has_cpu_index(),
         "data": {name: absolute_path(name) for name in request["data"] if os.path.isdir(absolute_path(name))},
         "source": None if request["source"] is None else folder_identity(request["source"]),
+        "datasets": {name: _find_dataset(**query) for name, query in request["datasets"].items()},
+        "missing_folders": [name for name in request["folders"] if not os.path.isdir(absolute_path(name))],
     }
 
 
+def _find_dataset(folders: Sequence[str], copy: str, parts: Sequence[Sequence[Any]]) -> tuple[str, int]:
+    """Return the first of ``folders`` that has a dataset, or else ``copy``, and the bytes that it lacks."""
+    own_folders = [os.path.expandvars(name) for name in ("$DECENTRAL_DATA", "$XDG_DATA_HOME/decentral")]
+    for folder in map(absolute_path, (*folders, *own_folders)):
+        if not count_missing_bytes(folder, parts):
+            return folder, 0
+    return absolute_path(copy), count_missing_bytes(absolute_path(copy), parts)
+
+
 def _list_copies(folder: str) -> list[Path]:
-    """Return the paths in ``folder`` that are named like copies of code or packages, whoever created them."""
+    """Return the paths in ``folder`` that are named like the copies of a run, whoever created them."""
     names = os.listdir(folder) if os.path.isdir(folder) and os.access(folder, os.R_OK) else []
-    return [Path(folder, name) for name in names if name.startswith(("code-", "env-"))]
+    return [Path(folder, name) for name in names if name.startswith(("code-", "env-", "dataset-"))]
 
 
 def _has_cpu_index() -> bool:
@@ -1081,6 +1137,7 @@ def main() -> None:
     operations = {
         operation.__name__: operation
         for operation in (
+            greet,
             look,
             list_packages,
             use,

@@ -285,6 +285,7 @@ def _create_remote_executor(
 ) -> ClusterExecutor:
     """Create an executor that deploys the code to ``hosts`` and runs the jobs there."""
     from decentral.launch.executors.recovering_cluster import find_outage_timeout_s
+    from decentral.launch.hosts.datasets import find_needed_data
     from decentral.launch.hosts.deploy import RemoteStarter
     from decentral.launch.hosts.software import Software
 
@@ -292,7 +293,11 @@ def _create_remote_executor(
     timeout_s = find_outage_timeout_s(specs)
     starter = RemoteStarter(
         hosts.kind if timeout_s is None else hosts.kind.allow_silence(timeout_s),
-        Software(user_modules, data_source=data_folder() if options.send_data else None),
+        Software(
+            user_modules,
+            data_source=data_folder() if options.send_data else None,
+            needed_data=find_needed_data(specs),
+        ),
     )
     return _create_cluster(
         specs,

@@ -10,8 +10,9 @@
 # EXPERIMENT is a file, or the name of a file in launch/experiments/. Without it, the default comparison runs.
 # --hosts runs the experiment over ssh on the machines in FILE, which is a list of names or a TOML file. The code
 # and missing packages are copied to the hosts. A host needs the launcher's Python version, or access to a package
-# index. Datasets are copied only with --send-data. --slurm uses the current allocation of salloc; for sbatch, use
-# cluster.sbatch. --resume continues a run that was stopped. --detach lets the run continue in the background.
+# index. Built-in datasets are copied too, and --send-data copies the whole data folder.
+# --slurm uses the current allocation of salloc; for sbatch, use cluster.sbatch.
+# --resume continues a run that was stopped. --detach lets the run continue in the background.
 #
 # PYTHON selects the Python for .venv (3.11 to 3.14). bootstrap.sh describes what pip installs, and from where.
 # Exit codes: 0 done, 2 wrong usage or configuration, 3 a requirement is not met, 4 a node or host failed,

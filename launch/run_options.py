@@ -62,7 +62,7 @@ class RunOptions:
         hosts: the hosts to run on, or None for this machine.
         spread: how to use several hosts. ``runs`` places each job on one host, and ``nodes`` splits every job
             across the hosts. ``auto`` chooses the one that is expected to be faster.
-        send_data: whether to copy this machine's datasets to hosts that have no data folder configured.
+        send_data: whether to copy the whole data folder to hosts that have no data folder configured.
         report: whether to write a report at the end.
         reuse: whether to reuse finished jobs from other runs in ``out``. None reuses jobs only for sweeps.
         track: the name of the experiment tracker that receives the learning curves during the run (see

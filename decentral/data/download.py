@@ -7,6 +7,8 @@ Nothing is downloaded automatically. ``PublishedDataset.find`` reports missing f
 from __future__ import annotations
 
 import os
+import shutil
+import sys
 import tarfile
 import tempfile
 import zipfile
@@ -18,9 +20,10 @@ from functools import partial
 from pathlib import Path
 
 from decentral.data.http_transfer import TransferInterrupted, download_file
-from decentral.data.storage import data_folder, explain_write_errors, file_lock, file_md5
+from decentral.data.storage import data_folder, explain_write_errors, file_lock, file_md5, locate_dataset
 from decentral.errors import DataError
 from decentral.probe import can_claim, claim_folder, remove_if_owned
+from decentral.shell import format_command
 from decentral.system import CERTIFICATE_ADVICE, retry_while_in_use
 
 
@@ -41,6 +44,12 @@ class PublishedDataset:
     folder: str
     files: Mapping[str, tuple[str, int | None]]
 
+    @property
+    def download_command(self) -> str:
+        """The command that downloads the dataset. It also works if no virtual environment is activated."""
+        program = ["decentral"] if shutil.which("decentral") else [sys.executable, "-m", "decentral"]
+        return format_command([*program, "download", *self.name.split()])
+
     def find(
         self, folder: str | None = None, *, contents: bool = False, verify: bool = True, hint: str = ""
     ) -> Path:
@@ -58,11 +67,9 @@ class PublishedDataset:
             DataError: files are missing or differ from the published ones. The message names the folder and
                 each such file.
         """
-        location = data_folder() / (folder or self.folder)
+        location = locate_dataset(folder or self.folder)
         if problems := self._describe_problems(location, contents=contents, verify=verify):
-            advice = (
-                f"run `decentral download {self.name}`, or put the original files from {self.url} there{hint}"
-            )
+            advice = f"run `{self.download_command}`, or put the original files from {self.url} there{hint}"
             raise DataError(f"{location}: {problems}; {advice}")
         return location
 

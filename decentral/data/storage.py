@@ -7,6 +7,7 @@ so other processes never see an incomplete entry.
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import shutil
 import tempfile
@@ -23,6 +24,9 @@ from decentral.files.names import list_files
 from decentral.probe import claim_folder, remove_if_owned
 from decentral.system import find_c_function, lock_file, retry_while_in_use
 
+DATASETS_VARIABLE = "DECENTRAL_DATASET_FOLDERS"
+"""The variable in which the launcher tells a host which folder has each built-in dataset, as JSON."""
+
 
 def data_folder() -> Path:
     """Return the folder of raw datasets: ``$DECENTRAL_DATA``, or else ``$XDG_DATA_HOME/decentral``.
@@ -32,6 +36,20 @@ def data_folder() -> Path:
             have.
     """
     return _resolve_folder("DECENTRAL_DATA", "XDG_DATA_HOME", ".local/share")
+
+
+def dataset_name(folder: str | Path) -> str:
+    """Return the subfolder of the data folder that contains ``folder``, which is a relative path."""
+    return next(iter(Path(folder).parts), "")
+
+
+def locate_dataset(folder: str | Path) -> Path:
+    """Return the path of a built-in dataset's ``folder``, which is absolute or relative to the data folder.
+
+    On the host of a run, the dataset may be elsewhere, for example in a copy that the run has made.
+    """
+    roots = json.loads(os.environ.get(DATASETS_VARIABLE, "{}"))
+    return Path(roots.get(dataset_name(folder)) or data_folder(), folder)
 
 
 def cache_folder() -> Path:

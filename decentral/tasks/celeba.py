@@ -65,6 +65,10 @@ class Celeba(LeafTask):
         super().check()
         self._images_folder()
 
+    def list_data_files(self) -> list[Path]:
+        """Return the JSON files and the folder of the images, which a run copies to hosts that lack them."""
+        return [*super().list_data_files(), self._images_folder()]
+
     def load(self) -> LoadedTorchTask:
         """Load the dataset as memory-mapped arrays.
 

@@ -136,6 +136,11 @@ class _Cifar(PartlyExchanged):
         """Raise ``DataError`` unless every file exists and, with ``verify``, has its published size."""
         self._find()
 
+    def list_data_files(self) -> list[Path]:
+        """Return the files of the dataset, which a run copies to the hosts that lack them."""
+        folder = self._find()
+        return [folder / name for name in self._original.files]
+
     def parameters(self) -> Shapes:
         """Return the names and shapes of the network's parameters."""
         return (self._resnet or self._net).shapes()

@@ -17,7 +17,7 @@ from typing import Any, TypeAlias, TypeVar
 import numpy as np
 
 from decentral import AnyArray, IntArray
-from decentral.data.storage import data_folder
+from decentral.data.storage import locate_dataset
 from decentral.errors import DataError, format_toml_value
 from decentral.files.names import list_files
 from decentral.files.text import read_text
@@ -151,6 +151,10 @@ class LeafTask(ConvNetTask):
         """Raise ``DataError`` unless both splits have JSON files."""
         self._files()
 
+    def list_data_files(self) -> list[Path]:
+        """Return the files of the dataset, which a run copies to the hosts that lack them."""
+        return [file for files in self._files().values() for file in files]
+
     def fetch(self) -> Path:
         """Return the folder of the training files. They cannot be downloaded, because LEAF generates them.
 
@@ -185,8 +189,8 @@ class LeafTask(ConvNetTask):
     def _folders(self, configured: str | None, *defaults: str) -> list[Path]:
         """Return the folders to search: the ``configured`` one, or else the task's default subfolders."""
         if configured:
-            return [data_folder() / os.path.expanduser(configured)]
-        return [data_folder() / self._name / subfolder for subfolder in defaults]
+            return [locate_dataset(os.path.expanduser(configured))]
+        return [locate_dataset(self._name) / subfolder for subfolder in defaults]
 
     def _read(self, files: Sequence[Path], convert: Callable[[list[Any]], T]) -> Clients[T]:
         """Read the clients that have samples from ``files``, sorted by name.

@@ -22,7 +22,7 @@ import numpy as np
 
 from decentral import AnyArray
 from decentral.data.download import PublishedDataset
-from decentral.data.storage import data_folder, hash_file_metadata, load_cached_arrays
+from decentral.data.storage import hash_file_metadata, load_cached_arrays, locate_dataset
 from decentral.errors import DataError, join_with_and
 from decentral.tasks.convnet import ConvNet, ConvNetTask, GrayscaleModel, grayscale_net
 from decentral.training.batches import splits_from_arrays
@@ -73,6 +73,10 @@ class _IdxTask(ConvNetTask):
         """Raise ``DataError`` unless the four files exist."""
         self._find()
 
+    def list_data_files(self) -> list[Path]:
+        """Return the files of the dataset, which a run copies to the hosts that lack them."""
+        return self._find()
+
     def fetch(self) -> Path:
         """Download the dataset into the data folder, unless it is already there, and verify it."""
         if self.folder is not None or not self.verify:
@@ -106,14 +110,11 @@ class _IdxTask(ConvNetTask):
             candidates = [*map(Path, (self._name, self._name.replace("_", "-"), self._torchvision)), raw]
         else:
             candidates = [Path(os.path.expanduser(self.folder), subfolder) for subfolder in ("", "raw", raw)]
-        files_by_folder = {
-            folder: _find_idx_files(folder)
-            for folder in (data_folder() / candidate for candidate in candidates)
-        }
+        files_by_folder = {folder: _find_idx_files(folder) for folder in map(locate_dataset, candidates)}
         folder, files = max(files_by_folder.items(), key=lambda item: len(item[1]))
         if missing := [name for name in _FILES if name not in files]:
             advice = (
-                f"run `decentral download {self._name}`" if self.folder is None else "correct data.folder"
+                f"run `{self._original.download_command}`" if self.folder is None else "correct data.folder"
             )
             raise DataError(
                 f"{folder}: cannot find {join_with_and(missing)}, with or without .gz; {advice}, "

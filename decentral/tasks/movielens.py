@@ -318,6 +318,11 @@ class MovieLens(PartlyExchanged):
         """Raise ``DataError`` unless the ratings file exists and has its published size."""
         _RELEASES[self.version].original.find()
 
+    def list_data_files(self) -> list[Path]:
+        """Return the files of the dataset, which a run copies to the hosts that lack them."""
+        original = _RELEASES[self.version].original
+        return [original.find() / name for name in original.files]
+
     def parameters(self) -> Shapes:
         """Return the shapes of the user matrix and the item matrix.
 

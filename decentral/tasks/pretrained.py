@@ -17,7 +17,7 @@ import numpy as np
 from annotated_types import Ge
 
 from decentral import AnyArray
-from decentral.data.storage import data_folder, hash_file_contents, load_cached_arrays
+from decentral.data.storage import hash_file_contents, load_cached_arrays, locate_dataset
 from decentral.errors import DataError, format_problem, prefix_config_errors
 from decentral.files.names import list_files
 from decentral.files.text import decode_text
@@ -188,6 +188,11 @@ class PretrainedImages(PartlyExchanged):
         IMAGES[self.images]().check()
         self._files()
 
+    def list_data_files(self) -> list[Path]:
+        """Return the files of the dataset, which a run copies to the hosts that lack them."""
+        images: Any = IMAGES[self.images]()
+        return [] if self.images == "digits" else list(images.list_data_files())
+
     def parameters(self) -> Shapes:
         """Return the names and shapes of the last layer's parameters."""
         *_, (_, (classes,)) = IMAGES[self.images]().parameters()
@@ -353,6 +358,10 @@ class PretrainedText(PartlyExchanged):
             raise DataError(format_problem("data.tokens", self.tokens, problem, f"use at most {positions}"))
         self._files()
 
+    def list_data_files(self) -> list[Path]:
+        """Return the files of the dataset, which a run copies to the hosts that lack them."""
+        return self._text_files()
+
     def parameters(self) -> Shapes:
         """Return the names and shapes of the LoRA parameters, two for each adapted layer."""
         return _describe_model(self.model, self.rank).trained
@@ -414,7 +423,7 @@ class PretrainedText(PartlyExchanged):
             ]
 
     def _text_files(self) -> list[Path]:
-        folder = data_folder() / self.text
+        folder = locate_dataset(self.text)
         if files := list_files(folder, "*.txt"):
             return files
         raise DataError(

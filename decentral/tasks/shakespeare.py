@@ -19,7 +19,7 @@ import numpy as np
 from annotated_types import Ge
 
 from decentral import AnyArray, IntArray
-from decentral.data.storage import data_folder, hash_file_contents, load_cached_arrays
+from decentral.data.storage import hash_file_contents, load_cached_arrays, locate_dataset
 from decentral.errors import DataError
 from decentral.files.names import list_files
 from decentral.files.text import decode_text, read_text
@@ -326,6 +326,11 @@ class Shakespeare(PartlyExchanged):
         """Raise ``DataError`` unless the data folder has Shakespeare files in the configured ``format``."""
         self._files()
 
+    def list_data_files(self) -> list[Path]:
+        """Return the files of the dataset, which a run copies to the hosts that lack them."""
+        _, files, tests = self._files()
+        return [*files, *tests]
+
     def fetch(self) -> Path:
         """Return the folder of the files. If they are missing, raise ``DataError`` with their source."""
         return self._files()[0]
@@ -402,7 +407,7 @@ class Shakespeare(PartlyExchanged):
 
     def _files(self) -> tuple[Path, list[Path], list[Path]]:
         """Return the dataset's folder, the files to read, and LEAF's test files if there are any."""
-        folder = data_folder() / "shakespeare" / self.format
+        folder = locate_dataset("shakespeare") / self.format
         files, tests = (
             (list_files(folder, "*.txt"), []) if self.format == "plays" else find_leaf_files(folder)
         )

@@ -217,9 +217,7 @@ def doctor(
     context: typer.Context,
     send_data: Annotated[
         bool,
-        typer.Option(
-            "--send-data", help="Accept hosts without datasets, because you will run with --send-data."
-        ),
+        typer.Option("--send-data", help="Check the hosts for a run with --send-data."),
     ] = False,
     all_pairs: Annotated[
         bool,
@@ -311,6 +309,7 @@ def _examine_hosts(
     from decentral.data.storage import data_folder
     from decentral.launch.executors.cluster import LOCALHOST
     from decentral.launch.hosts import doctor, measured_network
+    from decentral.launch.hosts.datasets import find_needed_data
     from decentral.launch.hosts.software import Software
     from decentral.launch.plan.engine_choice import choose_engines
     from decentral.launch.plan.memory_plan import measure_footprints
@@ -326,7 +325,9 @@ def _examine_hosts(
         measured_network.check_hosts(hosts)
         measured_network.check_output(write_network)
     software = Software(
-        find_user_modules(run.arm for run in study.jobs), data_source=data_folder() if send_data else None
+        find_user_modules(run.arm for run in study.jobs),
+        data_source=data_folder() if send_data else None,
+        needed_data=find_needed_data(study.jobs),
     )
     with_gpus = chosen is not None and any(job.arm.train.device != "cpu" for job in study.jobs)
     findings = doctor.examine(
@@ -348,7 +349,7 @@ def _examine_hosts(
         echo(f"Saved the measured network to {write_network}. To emulate it, run an experiment with")
         typer.echo(f"--set {shlex.quote(measured_network.format_setting(write_network))}")
     try:
-        problems = list(doctor.find_problems(findings, hosts, study.jobs, data_is_sent=send_data))
+        problems = list(doctor.find_problems(findings, hosts, study.jobs))
     except ConfigError as error:  # with the real core counts, a host gets more nodes than it has ports
         problems = list(error.problems)
     if unknown is not None:
@@ -362,5 +363,3 @@ def _examine_hosts(
         study.jobs, hosts, findings.facts, "auto", LocalMeasurements(hosts, findings.links)
     )
     _show_hosts(study, hosts, choice, {name: facts["cores"] for name, facts in findings.facts.items()})
-    if task := doctor.find_task_with_download(study.jobs):
-        echo(f"the data folders for {task} exist, but their contents were not checked")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import threading
 import time
 from collections.abc import Callable
@@ -16,6 +15,7 @@ from decentral.launch.executors.executor import wait_readable
 from decentral.launch.hosts.hosts import Host
 from decentral.launch.hosts.remote import LocalStarter
 from decentral.launch.hosts.software import list_agent_files
+from decentral.launch.hosts.ssh_errors import REFUSAL
 from decentral.launch.user_code.pinned_sources import pinned
 from decentral.launch.user_code.user_modules import UserModules
 from decentral.transport.channels import HEARTBEAT_INTERVAL_S
@@ -26,11 +26,6 @@ _MAX_PAUSE_S = 20.0
 FIRST_REFUSAL_PAUSE_S = 300.0
 _MAX_REFUSAL_PAUSE_S = 3600.0
 """The pauses after a refused login are much longer, because many sites ban a user after a few refusals."""
-_REFUSAL = re.compile(
-    r"Permission denied \([a-z][\w,@.-]*\)|Too many authentication failures|Host key verification failed"
-    r"|Your (account|password) has expired"
-)
-"""How ssh reports a login that will keep failing until the user acts."""
 
 
 class CodeSnapshot:
@@ -119,7 +114,7 @@ class Reconnection:
         pause_s = _FIRST_PAUSE_S
         refusal_pause_s = FIRST_REFUSAL_PAUSE_S
         while (connection := self._try_to_connect()) is None:
-            refusal = _REFUSAL.search(self.problem)
+            refusal = REFUSAL.search(self.problem)
             self.refusal = refusal[0] if refusal else ""
             self.has_tried = True
             if self._closed.wait(refusal_pause_s if refusal else pause_s):

@@ -8,6 +8,8 @@ Each host gets up to three folders of software:
 * The packages that decentral requires, such as torch. All experiments share this folder.
 * Any extra packages that the experiment imports.
 
+A built-in dataset that the host lacks gets a folder too (see ``datasets.py``).
+
 Each folder is named after a hash of its content, so a second run has nothing to copy. An interrupted copy is
 completed by the next run.
 
@@ -18,6 +20,7 @@ without internet access, the launcher downloads the packages for the host's plat
 
 from __future__ import annotations
 
+import json
 import platform
 import re
 import subprocess
@@ -28,16 +31,18 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
 from packaging.utils import canonicalize_name
 
+from decentral.data.storage import DATASETS_VARIABLE
 from decentral.errors import PreflightError, join_with_and
 from decentral.launch.hosts import remote
+from decentral.launch.hosts.datasets import Dataset
 from decentral.launch.hosts.hosts import Host, HostKind
 from decentral.launch.hosts.packages import (
     NOT_NEEDED,
@@ -55,7 +60,7 @@ from decentral.launch.hosts.transfer import Files, copy_files
 from decentral.launch.hosts.wheels import DownloadFailed, Platform, WheelDownloader, pin_wheel
 from decentral.launch.user_code.user_modules import folder_variables
 from decentral.notes import Note
-from decentral.probe import folder_identity
+from decentral.probe import absolute_path, count_missing_bytes, folder_identity
 
 T = TypeVar("T")
 
@@ -71,6 +76,7 @@ _LOCK_TIMEOUT_S = 3600.0
 """How long to wait for the lock on a host's folder. Another run may be copying packages over a slow link."""
 _WITHOUT_FILE_LOCK = threading.Lock()
 """Hosts whose folders cannot be locked take turns, because they may share one folder."""
+_DISK_FULL = re.compile("No space left|quota exceeded")
 _SAME_PYTHON_HINT = (
     f"install python3.{sys.version_info[1]} on the host, or set python = ... for the host to a Python that "
     "has the packages"
@@ -93,6 +99,7 @@ class HostPaths:
             own folder on a shared disk, which may contain unrelated files.
         extras: the folder of any further packages that the experiment imports, or None if there are none or
             ``python`` already has them.
+        datasets: the folder that contains each built-in dataset of the run, by the dataset's name.
     """
 
     python: str
@@ -104,11 +111,18 @@ class HostPaths:
     module_folders: tuple[str, ...] = ()
     code_is_copied: bool = False
     extras: str | None = None
+    datasets: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def deployed_folders(self) -> list[str]:
         """The folders of code and packages that decentral has put on the host, for use as ``PYTHONPATH``."""
         return [*([self.code] if self.code_is_copied else ()), *filter(None, (self.packages, self.extras))]
+
+    @property
+    def used_folders(self) -> list[str]:
+        """The copies that a run needs, which must not be deleted as unused."""
+        copies = [path for path in self.datasets.values() if path.startswith(f"{self.folder}/dataset-")]
+        return [*self.deployed_folders, *copies]
 
     @property
     def environment(self) -> dict[str, str]:
@@ -118,6 +132,7 @@ class HostPaths:
             # Python would validate bytecode that agents write only by its timestamp.
             "PYTHONDONTWRITEBYTECODE": "1",
             **folder_variables(self.module_folders, self.data, self.cache),
+            **({DATASETS_VARIABLE: json.dumps(self.datasets)} if self.datasets else {}),
         }
 
 
@@ -137,6 +152,7 @@ class DeploymentPlan:
         extras: further packages that the experiment imports and the host still lacks, or None.
         warning: a message if a group can change the host's folder, or None.
         unmet_requirements: the requirements of decentral that the host's Python does not meet by itself.
+        dataset_bytes: the bytes that the host lacks of each built-in dataset, by its key in ``copies``.
     """
 
     host: Host
@@ -149,6 +165,7 @@ class DeploymentPlan:
     extras: ExtraPackages | None = None
     warning: str | None = None
     unmet_requirements: Sequence[str] = ()
+    dataset_bytes: Mapping[str, int] = field(default_factory=dict)
 
 
 def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: Software) -> DeploymentPlan:
@@ -188,7 +205,7 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
         if pip and (conflict := find_python_conflict(base, host_platform.python)):
             problems.append(f"{conflict}; {_SAME_PYTHON_HINT}")
     extras, extras_problems = _plan_extras(kind, facts, needs, compatible=compatible)
-    extras_folder, problems = None, [*problems, *extras_problems]
+    extras_folder = None
     if extras is not None:
         name = _choose_name(extras.folder_name(facts["soabi"], facts["libc"]), facts)
         extras_folder = f"{folder}/{name}"
@@ -197,17 +214,30 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
         else:
             copies[EXTRAS] = extras_folder, extras.files
     data, data_copy = _plan_data(host, facts, software)
-    if host.data is not None and data is None:
-        hint = "copy the datasets there, or remove data and use --send-data"
-        problems.append(f"data = {host.data!r} is not a folder on that host; {hint}")
-    copies |= data_copy
+    problems += [*extras_problems, *_find_data_problems(host, facts, data)]
+    # The copy of --send-data includes the built-in datasets.
+    datasets, dataset_copies, dataset_bytes = _plan_datasets(
+        facts, () if data_copy else software.needed_data.datasets
+    )
+    copies |= data_copy | dataset_copies
     cache = None if host.folder is None else f"{folder}/{remote.CACHE_FOLDER}"
     paths = HostPaths(
-        facts["executable"], code, folder, packages, data, cache, module_folders, copied, extras_folder
+        facts["executable"],
+        code,
+        folder,
+        packages,
+        data,
+        cache,
+        module_folders,
+        copied,
+        extras_folder,
+        datasets,
     )
     missing = [*copies, *([PACKAGES] if pip else [])]
     obstacles = list(_find_obstacles(kind, folder, missing, facts))
-    problems += obstacles or _check_disk_space(facts, software, extras, pip=pip, copy=PACKAGES in copies)
+    problems += obstacles or _check_disk_space(
+        facts, software, extras, sum(dataset_bytes.values()), pip=pip, copy=PACKAGES in copies
+    )
     return DeploymentPlan(
         host,
         paths,
@@ -219,6 +249,7 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
         extras,
         facts.get("permission_warning"),
         unmet_requirements,
+        dataset_bytes,
     )
 
 
@@ -243,6 +274,29 @@ def _plan_data(
         return target, {DATASETS: (target, {str(software.data_source): None})}
     candidates = (host.data, *list_data_folders(host))
     return next((facts["data"][name] for name in candidates if name in facts["data"]), None), {}
+
+
+def _plan_datasets(
+    facts: Mapping[str, Any], datasets: Sequence[Dataset]
+) -> tuple[dict[str, str], dict[str, tuple[str, Files]], dict[str, int]]:
+    """Return the folder of each built-in dataset on a host, the copies that are needed, and their sizes."""
+    folders, sizes = {}, {}
+    copies: dict[str, tuple[str, Files]] = {}
+    for dataset in datasets:
+        folders[dataset.name], missing_bytes = facts["datasets"][dataset.name]
+        if missing_bytes:
+            copies[dataset.label] = folders[dataset.name], {str(dataset.root): dataset.files}
+            sizes[dataset.label] = missing_bytes
+    return folders, copies, sizes
+
+
+def _find_data_problems(host: Host, facts: Mapping[str, Any], data: str | None) -> Iterator[str]:
+    """Yield a message for each folder that the user has named and ``host`` lacks."""
+    if host.data is not None and data is None:
+        yield f"data = {host.data!r} is not a folder on that host; copy the datasets there, or remove data"
+    for name in facts.get("missing_folders", ()):
+        hint = "copy the dataset there, or put it into this machine's data folder and use a relative path"
+        yield f"it lacks {name}, and a dataset with an absolute path is not copied; {hint}"
 
 
 def _plan_extras(
@@ -307,9 +361,15 @@ def _find_obstacles(
 
 
 def _check_disk_space(
-    facts: Mapping[str, Any], software: Software, extras: ExtraPackages | None, *, pip: bool, copy: bool
+    facts: Mapping[str, Any],
+    software: Software,
+    extras: ExtraPackages | None,
+    dataset_bytes: int,
+    *,
+    pip: bool,
+    copy: bool,
 ) -> Iterator[str]:
-    """Yield a message if a host lacks the space for its packages.
+    """Yield a message if a host lacks the space for its packages and datasets.
 
     ``pip`` and ``copy`` say how the host gets the packages that decentral requires, if it lacks them.
     """
@@ -325,9 +385,17 @@ def _check_disk_space(
         needed_bytes += _PIP_CPU_BYTES
     elif copy:
         needed_bytes += software.package_bytes * 9 // 8
+    contents = ["packages"] if needed_bytes else []
+    if dataset_bytes:
+        contents.append("datasets")
+        needed_bytes += dataset_bytes * 9 // 8
     if facts["disk_free"] < needed_bytes:
         free = f"{facts['folder']} has only {facts['disk_free'] >> 20} MiB free"
-        yield f"its packages need {needed_bytes >> 20} MiB, but {free}; {hint}"
+        yield f"its {join_with_and(contents)} need {_format_mib(needed_bytes)}, but {free}; {hint}"
+
+
+def _format_mib(size_bytes: int) -> str:
+    return f"{max(1, size_bytes >> 20)} MiB"
 
 
 def _parse_version(version: str) -> list[int]:
@@ -339,13 +407,18 @@ class RemoteStarter(remote.LocalStarter):
 
     Remote hosts are reached through ssh, Slurm or Ray. On a host that is marked ``local``, the agent is a
     child process of the launcher.
+
+    With ``skips_absent``, ``prepare`` leaves out the hosts that do not answer, and records them in
+    ``absent``. Do not call ``start`` for these hosts. A copy of the starter skips no host.
     """
 
-    def __init__(self, kind: HostKind, software: Software) -> None:
+    def __init__(self, kind: HostKind, software: Software, *, skips_absent: bool = False) -> None:
         super().__init__(software.user_modules.folders)
         self._kind, self._software = kind, software
         self._running: set[subprocess.Popen[bytes]] = set()
         self._cancelled = False
+        self._skips_absent = skips_absent
+        self._host_count = 0
         self._connections: dict[str, remote.ProbeConnection] = {}
         """The connections to the probes that will become agents, by host name."""
 
@@ -363,6 +436,15 @@ class RemoteStarter(remote.LocalStarter):
         """
         return super().start(host, log) if host.local else self._connections.pop(host.name).hand_over(log)
 
+    def agent_environment(self, host: Host) -> dict[str, str]:
+        """Return the variables for a local agent. It reads the launcher's datasets if ``data`` lacks them."""
+        roots = {
+            dataset.name: str(dataset.root)
+            for dataset in self._software.needed_data.datasets
+            if host.data is not None and count_missing_bytes(absolute_path(host.data), dataset.parts)
+        }
+        return super().agent_environment(host) | {DATASETS_VARIABLE: json.dumps(roots)}
+
     def cancel(self) -> None:
         """Make ``prepare`` stop copying and installing within 2 s.
 
@@ -378,18 +460,20 @@ class RemoteStarter(remote.LocalStarter):
         report_progress: Callable[[str], None],
         before_copying: Callable[[], object],
     ) -> Iterator[dict[str, HostPaths]]:
-        """Copy the missing code, packages and (if requested) datasets to all hosts in parallel.
+        """Copy the missing code, packages and datasets to all hosts in parallel.
 
         See ``LocalStarter.prepare`` for the arguments.
 
         Yields:
-            The paths on each remote host, by host name.
+            The paths on each remote host that answers, by host name.
         """
+        self.absent.clear()
+        self._host_count = len(hosts)
         remote_hosts = [host for host in hosts if not host.local]
 
         def become_agent(host: Host) -> None:
             connection, paths = self._connections[host.name], plans[host.name].paths
-            connection.ask("use", folder=paths.folder, used=paths.deployed_folders, fill=False)
+            connection.ask("use", folder=paths.folder, used=paths.used_folders, fill=False)
             environment = self._kind.select_variables(host) | remote.ENVIRONMENT | paths.environment
             connection.ask("become", program=f"{paths.code}/{remote.AGENT}", environment=environment)
 
@@ -406,17 +490,41 @@ class RemoteStarter(remote.LocalStarter):
                 self._connections = logins.enter_context(
                     self._connect_probes([*map(_with_planned_python, plans.values())], patient=False)
                 )
-            _map_hosts(become_agent, remote_hosts)
-            yield {name: plan.paths for name, plan in plans.items()}
+            self._map_hosts(become_agent, remote_hosts)
+            yield {name: plan.paths for name, plan in plans.items() if name not in self.absent}
 
-    @contextmanager
     def _connect_probes(
         self, hosts: Sequence[Host], *, patient: bool
-    ) -> Iterator[dict[str, remote.ProbeConnection]]:
-        with remote.connect_probes(self._kind, hosts, patient=patient) as connections:
-            for connection in connections.values():
-                self._track_process(connection.process)
-            yield connections
+    ) -> AbstractContextManager[dict[str, remote.ProbeConnection]]:
+        present = [host for host in hosts if host.name not in self.absent]
+        return remote.connect_probes(self._kind, present, patient=patient, on_start=self._track_process)
+
+    def _map_hosts(self, function: Callable[[Host], T], hosts: Sequence[Host]) -> dict[str, T]:
+        """Call ``function`` in parallel for the ``hosts`` that answer, and return the results by host name.
+
+        Raises:
+            PreflightError: a call failed, and its host cannot be skipped. The error is raised after all calls
+                have ended, and has one line per failed host.
+        """
+        results, failures = {}, []
+        with ThreadPoolExecutor(MAX_PARALLEL_HOSTS) as pool:
+            present = [host for host in hosts if host.name not in self.absent]
+            futures = {host.name: pool.submit(function, host) for host in present}
+        messages = {name: f"host {name}: {reason}" for name, reason in self.absent.items()}
+        for name, future in futures.items():
+            try:
+                results[name] = future.result()
+            except remote.Unreachable as error:
+                messages[name] = f"host {name}: {error}"
+                if isinstance(error, remote.Absent) and self._skips_absent and not self._cancelled:
+                    self.absent[name] = error.reason
+                else:
+                    failures.append(messages[name])
+        if self.absent and len(self.absent) == self._host_count:
+            failures = list(messages.values())
+        if failures:
+            raise PreflightError("\n".join(failures))
+        return results
 
     def _make_plans(self, hosts: Sequence[Host]) -> dict[str, DeploymentPlan]:
         """Decide what to copy to or install on each remote host, and return these plans by host name.
@@ -432,7 +540,7 @@ class RemoteStarter(remote.LocalStarter):
             answer = self._connections[host.name].ask("look", **requests[host.name])
             return plan_host(self._kind, host, answer, software)
 
-        plans = _map_hosts(make_plan, remote_hosts)
+        plans = self._map_hosts(make_plan, remote_hosts)
         versions: dict[str, Mapping[str, str]]
         versions = {host.name: software.versions for host in hosts if host.local and remote_hosts}
         versions |= {name: plan.versions for name, plan in plans.items()}
@@ -463,7 +571,7 @@ class RemoteStarter(remote.LocalStarter):
                     plan = plan_by_host[host.name]
                     return _Deployment(plan, self._software, connection, downloader, report_from_thread).run()
 
-            for message in chain.from_iterable(_map_hosts(deploy_host, hosts).values()):
+            for message in chain.from_iterable(self._map_hosts(deploy_host, hosts).values()):
                 report_progress(message)
 
     def _track_process(self, process: subprocess.Popen[bytes]) -> None:
@@ -495,7 +603,7 @@ class _Deployment:
             "use",
             _LOCK_TIMEOUT_S,
             folder=paths.folder,
-            used=paths.deployed_folders,
+            used=paths.used_folders,
             fill=True,
             targets=targets,
         )
@@ -526,17 +634,29 @@ class _Deployment:
             messages.append(
                 f"host {name}: {sent_bytes[DATASETS] >> 20} MiB of datasets copied to {paths.data}"
             )
+        for label in plan.dataset_bytes:
+            if sent_bytes[label]:
+                messages.append(f"host {name}: {_format_mib(sent_bytes[label])} of {label} copied")
         return messages
 
     def _copy(self, label: str, target: str, files: Files, *, by_content: bool) -> int:
         """Copy the missing ``files`` into the host's folder ``target``, and return their size in bytes."""
+
+        def report_bytes(sent_bytes: int) -> None:
+            self.report_progress(f"host {self.plan.host.name}: {sent_bytes >> 20} MiB of {label} sent so far")
+
         try:
-            return copy_files(self.connection, files, target, by_content=by_content)
+            return copy_files(
+                self.connection, files, target, by_content=by_content, report_bytes=report_bytes
+            )
         except OSError as error:
             reason = f"cannot read {error.filename} on this machine: {error.strerror}"
             raise remote.Unreachable(f"copying {label} failed: {reason}") from error
+        except remote.Absent as error:
+            raise remote.Absent(f"copying {label} failed: {error}", error.reason) from error
         except remote.Unreachable as error:
-            raise remote.Unreachable(f"copying {label} failed: {error}") from error
+            hint = "; free space, or set folder for this host" if _DISK_FULL.search(str(error)) else ""
+            raise remote.Unreachable(f"copying {label} failed: {error}{hint}") from error
 
     def _install_environment(self) -> None:
         """Install the packages that decentral requires unless they were copied, and check their imports."""
@@ -641,24 +761,11 @@ def _with_planned_python(plan: DeploymentPlan) -> Host:
     return plan.host.model_copy(update={"python": plan.host.python or plan.paths.python})
 
 
-def _map_hosts(function: Callable[[Host], T], hosts: Sequence[Host]) -> dict[str, T]:
-    """Call ``function`` for all ``hosts`` in parallel, and return the results by host name.
-
-    Raises:
-        PreflightError: a call failed. The error is raised after all calls have ended, and has one line per
-            failed host.
-    """
-    results, failures = {}, []
-    with ThreadPoolExecutor(MAX_PARALLEL_HOSTS) as pool:
-        futures = {host.name: pool.submit(function, host) for host in hosts}
-    for name, future in futures.items():
-        try:
-            results[name] = future.result()
-        except remote.Unreachable as reason:
-            failures.append(f"host {name}: {reason}")
-    if failures:
-        raise PreflightError("\n".join(failures))
-    return results
+def describe_dataset_copies(plans: Sequence[DeploymentPlan]) -> Iterator[str]:
+    """Yield a phrase for each built-in dataset that ``plans`` copy, with its hosts and its size."""
+    for label in dict.fromkeys(label for plan in plans for label in plan.dataset_bytes):
+        sizes = {plan.host.name: plan.dataset_bytes[label] for plan in plans if label in plan.dataset_bytes}
+        yield f"{label} to {', '.join(sizes)}: {_format_mib(max(sizes.values()))} each"
 
 
 def _describe_plans(plans: Sequence[DeploymentPlan], software: Software) -> Iterator[str]:
@@ -677,6 +784,7 @@ def _describe_plans(plans: Sequence[DeploymentPlan], software: Software) -> Iter
         if names := [plan.host.name for plan in plans if label in plan.copies]:
             size = f": {software.package_bytes >> 20} MiB each" if label == PACKAGES else ""
             yield f"copying {label} to {', '.join(names)}{size}"
+    yield from (f"copying {text}" for text in describe_dataset_copies(plans))
     if names := [plan.host.name for plan in plans if plan.pip]:
         yield (
             f"installing packages with pip on {', '.join(names)}, because their Python version or system "

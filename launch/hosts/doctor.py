@@ -17,7 +17,14 @@ from decentral.compiler.cpu_support import unsupported_cpu_reason
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.balance import ASSUMED_LINK_BPS
-from decentral.launch.hosts.deploy import CODE, MAX_PARALLEL_HOSTS, PACKAGES, DeploymentPlan, plan_host
+from decentral.launch.hosts.deploy import (
+    CODE,
+    MAX_PARALLEL_HOSTS,
+    PACKAGES,
+    DeploymentPlan,
+    describe_dataset_copies,
+    plan_host,
+)
 from decentral.launch.hosts.gpu_check import GpuResult
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.remote import ProbeConnection, Unreachable, connect_probes
@@ -321,12 +328,11 @@ def route_rows(findings: Findings) -> list[list[str]]:
 
 
 def find_problems(
-    findings: Findings, hosts: Hosts, jobs: Sequence[JobSpec], *, data_is_sent: bool
+    findings: Findings, hosts: Hosts, jobs: Sequence[JobSpec], *, data_is_sent: bool = False
 ) -> Iterator[str]:
     """Yield one message for each problem that keeps ``jobs`` from running on ``hosts``.
 
-    ``data_is_sent`` says that the run will copy the datasets to the hosts, so a missing dataset is not a
-    problem.
+    ``data_is_sent`` has no effect, because the plans in ``findings`` already say which datasets are copied.
 
     Raises:
         ConfigError: the hosts file assigns nodes or network regions to hosts in a way that does not fit an
@@ -342,13 +348,6 @@ def find_problems(
         return
     if not find_eligible_hosts(jobs, hosts, findings.facts, "auto", inline=False):
         yield from check_facts(jobs, hosts, findings.facts)
-    task = None if data_is_sent else find_task_with_download(jobs)
-    for name, report in findings.reports.items():
-        if task and not report.facts["data"] and report.plan.host.data is None:
-            yield (
-                f"host {name}: it has no dataset folder for {task}; copy the dataset there and set data "
-                "for this host, or use --send-data"
-            )
 
 
 def find_task_with_download(jobs: Sequence[JobSpec]) -> str | None:
@@ -359,6 +358,8 @@ def find_task_with_download(jobs: Sequence[JobSpec]) -> str | None:
 
 def format_notes(findings: Findings) -> Iterator[str]:
     """Yield remarks on findings that do not prevent a run, such as a host's clock being off."""
+    plans = [report.plan for _, report in sorted(findings.reports.items()) if not report.plan.problems]
+    yield from (f"a run will copy {text}" for text in describe_dataset_copies(plans))
     if problems := findings.links.problems:
         yield from problems
         yield f"Only jobs that stay whole can run on these hosts. {OPEN_PORTS_ADVICE}"

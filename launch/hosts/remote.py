@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -14,13 +15,16 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from itertools import compress
 from pathlib import Path
 from typing import IO, Any, BinaryIO
 
 from decentral import probe
 from decentral.installed import LINKED_PARENT
 from decentral.launch.hosts.hosts import Host, HostKind
+from decentral.launch.hosts.ssh_errors import DROPPED_REASON, explain_absence
 from decentral.launch.user_code.user_modules import folder_variables
 from decentral.probe import absolute_path
 from decentral.system import find_c_function, raise_open_file_limit
@@ -142,10 +146,14 @@ class LocalStarter:
 
     Args:
         folders: the folders in which the agents look for the user's modules.
+
+    Attributes:
+        absent: the hosts that ``prepare`` has left out because they do not answer, each with a short reason.
     """
 
     def __init__(self, folders: Sequence[str] = ()) -> None:
         self._folders = folders
+        self.absent: dict[str, str] = {}
 
     def copy(self) -> LocalStarter:
         """Return an independent starter, with which another thread can start a host's agent again."""
@@ -200,6 +208,11 @@ class LocalStarter:
 
 ANSWER_S = 60.0
 """The default timeout for a probe's answer. It suits requests that need no real work."""
+LOGIN_ATTEMPTS = 6
+LOGIN_PAUSE_S = 2.0
+"""The longest pause before dropped logins are tried again."""
+_FAILED_LOGINS_S = 6.0
+"""A host gets no further attempt once its logins have taken this long. A busy sshd drops a login at once."""
 _TAIL_BYTES, _TAIL_LINES = 4096, 6
 """How much of a failed command's output is shown in the error message."""
 _MAX_ANSWER_BYTES = 1 << 24
@@ -223,6 +236,14 @@ _FIND_PYTHON = (
 
 class Unreachable(Exception):
     """A request to a host failed. The message says why and what to try."""
+
+
+class Absent(Unreachable):
+    """A host does not answer, for example because it is switched off. ``reason`` says why in a few words."""
+
+    def __init__(self, message: str, reason: str) -> None:
+        super().__init__(message)
+        self.reason = reason
 
 
 class ProbeConnection:
@@ -249,7 +270,19 @@ class ProbeConnection:
         command = start if host.local else kind.remote_command(host, start, patient=patient)
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115  closed by close()
         self.process = spawn(command, stderr=self._stderr)
+        self._failure: Unreachable | None = None
         self._send(program)
+
+    def wait_for_login(self) -> bool:
+        """Wait until the login has worked or failed, and return whether a busy sshd may have dropped it.
+
+        If the login has failed, ``ask`` raises the error.
+        """
+        try:
+            self.ask("greet")
+        except Unreachable as failure:
+            self._failure = failure
+        return isinstance(self._failure, Absent) and self._failure.reason == DROPPED_REASON
 
     def ask(
         self, operation: str, timeout_s: float | None = None, content: Iterable[bytes] = (), **request: Any
@@ -263,6 +296,8 @@ class ProbeConnection:
             Unreachable: the connection broke, the result did not come within ``timeout_s``, or the function
                 failed.
         """
+        if self._failure is not None:
+            raise self._failure
         assert self.process.stdout is not None
         timeout_s = ANSWER_S if timeout_s is None else timeout_s
         deadline_s = time.monotonic() + timeout_s
@@ -282,10 +317,14 @@ class ProbeConnection:
             summary = f"it ended with exit code {self.process.wait()}"
         finally:
             timer.cancel()
+        output = read_log_tail(self._stderr) or make_printable(last_other_line).strip()
+        reason = explain_absence(output)
         if time.monotonic() >= deadline_s:
             summary = f"no answer within {timeout_s:g} s"
-        output = read_log_tail(self._stderr) or make_printable(last_other_line).strip()
-        raise Unreachable(explain_failure(self._kind, self._host, summary, output))
+            if timeout_s == ANSWER_S:  # Longer limits are for work, such as an installation.
+                reason = summary
+        message = explain_failure(self._kind, self._host, summary, output)
+        raise Unreachable(message) if reason is None else Absent(message, reason)
 
     def hand_over(self, log: BinaryIO) -> subprocess.Popen[bytes]:
         """Return the process at the other end of this connection, which from now on runs the host's nodes.
@@ -316,7 +355,11 @@ class ProbeConnection:
 
 @contextmanager
 def connect_probes(
-    kind: HostKind, hosts: Sequence[Host], *, patient: bool = True
+    kind: HostKind,
+    hosts: Sequence[Host],
+    *,
+    patient: bool = True,
+    on_start: Callable[[subprocess.Popen[bytes]], None] = lambda _: None,
 ) -> Iterator[dict[str, ProbeConnection]]:
     """Start the probe, a small program that inspects and prepares a host, on each of ``hosts``.
 
@@ -324,20 +367,39 @@ def connect_probes(
     ends. To keep a connection open, remove it from the dictionary. Even then, it ends when the calling thread
     ends.
 
-    With ``patient``, ssh waits longer before it gives up on a silent host.
+    With ``patient``, ssh waits longer before it gives up on a silent host. ``on_start`` is called with each
+    new process. A login that a busy sshd or jump host has dropped is tried again a few times.
     """
     # A connection takes three files, and a host can have several connections. They may outlive this block, so
     # the limit cannot be lowered again.
     raise_open_file_limit(if_below=128 + 12 * len(hosts))
     connections: dict[str, ProbeConnection] = {}
+    waited_s = {host.name: 0.0 for host in hosts}
+
+    def needs_retry(host: Host) -> bool:
+        start_s = time.monotonic()
+        was_dropped = connections[host.name].wait_for_login()
+        waited_s[host.name] += time.monotonic() - start_s
+        return was_dropped and waited_s[host.name] < _FAILED_LOGINS_S
+
+    pool = ThreadPoolExecutor(max(1, len(hosts)))
     try:
-        for host in hosts:
-            connections[host.name] = ProbeConnection(kind, host, patient=patient)
+        pending = hosts
+        for attempt in range(LOGIN_ATTEMPTS):
+            for host in pending:  # The pool's threads must not start a process, because it ends with them.
+                if attempt:
+                    connections.pop(host.name).close()
+                    time.sleep(random.SystemRandom().uniform(0.1, 1) * LOGIN_PAUSE_S / len(pending))
+                connections[host.name] = ProbeConnection(kind, host, patient=patient)
+                on_start(connections[host.name].process)
+            pending = list(compress(pending, pool.map(needs_retry, pending)))
+        pool.shutdown()
         yield connections
     finally:
         terminate(
             *(connection.process for connection in connections.values())
         )  # in parallel, so 2 s in total
+        pool.shutdown()
         for connection in connections.values():
             connection.close()
 

@@ -9,7 +9,7 @@ import os
 import sys
 from collections.abc import Mapping
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from packaging.utils import canonicalize_name
 
 from decentral.errors import PreflightError
 from decentral.installed import LACKS_LINKS, PACKAGE
+from decentral.launch.hosts.datasets import NeededData
 from decentral.launch.hosts.hosts import DEFAULT_FOLDER, Host, HostKind
 from decentral.launch.hosts.packages import (
     NOT_NEEDED,
@@ -54,7 +55,9 @@ class Software:
     user_modules: UserModules = NO_USER_MODULES
     root: Path = PACKAGE.parent
     data_source: Path | None = None
-    """The folder of datasets to copy to hosts that do not set ``data``, or None to copy no datasets."""
+    """The folder of datasets to copy to hosts that do not set ``data``, for ``--send-data``."""
+    needed_data: NeededData = field(default_factory=NeededData)
+    """The built-in datasets that the jobs read."""
 
     @cached_property
     def required(self) -> list[Requirement]:
@@ -173,6 +176,7 @@ class Software:
                 "`git clone -c core.symlinks=true`"
             )
         folder = host.folder or DEFAULT_FOLDER
+        data_folders = [*filter(None, [host.data]), *list_data_folders(host), DEFAULT_DATA_FOLDER]
         return {
             "folder": folder,
             "files": self.files,  # grouped by their folder on the launcher
@@ -183,8 +187,17 @@ class Software:
                 *(name for need in self.needed_modules for name in need.distributions),
             ],
             "modules": [need.module for need in self.needed_modules],
-            "data": [host.data] if host.data else [*list_data_folders(host), DEFAULT_DATA_FOLDER],
+            "data": [host.data] if host.data else data_folders,
             "source": None if self.data_source is None or host.data else str(self.data_source.resolve()),
+            "datasets": {
+                dataset.name: {
+                    "folders": [*data_folders, str(dataset.root)],
+                    "copy": f"{folder}/{dataset.copy_name}",
+                    "parts": dataset.parts,
+                }
+                for dataset in self.needed_data.datasets
+            },
+            "folders": self.needed_data.fixed_folders,
         }
 
 

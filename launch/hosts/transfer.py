@@ -9,7 +9,8 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import TypeAlias
 
@@ -19,6 +20,7 @@ from decentral.probe import COPY_CHUNK_BYTES, OWNER_FILE, FileEntry, digest_file
 Files: TypeAlias = Mapping[str, Sequence[str] | None]
 """File names, grouped by their folder on the launcher. None instead of a list means the whole folder."""
 
+PROGRESS_INTERVAL_S = 15.0
 _BATCH_FILES = 10_000
 """The number of files per request. It limits the size of a message if a dataset has millions of files."""
 _TIMEOUT_S = 30 * 86400.0
@@ -27,26 +29,42 @@ _MACOS_METADATA = ("._", ".DS_Store")
 """The beginnings of the names of the hidden files that macOS adds to folders."""
 
 
-def copy_files(connection: ProbeConnection, files: Files, target: str, *, by_content: bool = False) -> int:
+def copy_files(
+    connection: ProbeConnection,
+    files: Files,
+    target: str,
+    *,
+    by_content: bool = False,
+    report_bytes: Callable[[int], None] = lambda _: None,
+) -> int:
     """Copy the ``files`` that a host lacks into its folder ``target``, and return their size in bytes.
 
     A file on the host is replaced if its size or modification time differs. With ``by_content``, the content
     is compared instead. Symbolic links are followed, except for relative links that stay inside a folder that
-    is copied whole.
+    is copied whole. During a long copy, ``report_bytes`` is regularly called with the bytes sent so far.
 
     Raises:
         OSError: a file on the launcher cannot be read.
         Unreachable: the connection broke, or the host cannot write a file.
     """
     sent_bytes = 0
+    reported_s = time.monotonic()
+
+    def count(chunk: bytes) -> bytes:
+        nonlocal sent_bytes, reported_s
+        if time.monotonic() - reported_s >= PROGRESS_INTERVAL_S:
+            report_bytes(sent_bytes)
+            reported_s = time.monotonic()
+        sent_bytes += len(chunk)
+        return chunk
+
     for root, names in files.items():
         entries = _walk(root) if names is None else (_describe(root, name, by_content) for name in names)
         while batch := list(islice(entries, _BATCH_FILES)):
             indexes = connection.ask("compare", _TIMEOUT_S, folder=target, files=batch)["different"]
             if different := [batch[index] for index in indexes]:
-                content = _read_files(root, different)
+                content = map(count, _read_files(root, different))
                 connection.ask("receive", _TIMEOUT_S, content, folder=target, files=different)
-                sent_bytes += sum(entry.size for entry in different)
     return sent_bytes
 
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from decentral.launch.hosts.datasets import NeededData
 from decentral.launch.hosts.deploy import HostPaths, RemoteStarter
 from decentral.launch.hosts.hosts import Host, HostKind, Ssh
 from decentral.launch.hosts.software import Software
@@ -94,6 +95,8 @@ class Lab:
             def probe_without_shared_files(software: Software, kind: HostKind, host: Host) -> dict[str, Any]:
                 probe = question(software, kind, host)
                 files = {f"/nowhere{root}": names for root, names in probe["files"].items()}
+                for query in probe["datasets"].values():
+                    query["folders"].pop()  # the launcher's data folder
                 return {**probe, "files": files, "source": "/nowhere"}
 
             monkeypatch.setattr(Software, "look_request", probe_without_shared_files)
@@ -108,8 +111,11 @@ class Lab:
         send: Path | None = None,
         here: Sequence[str] = (),
         user_modules: UserModules = NO_USER_MODULES,
+        needed_data: NeededData | None = None,
     ) -> list[HostPaths]:
-        starter = RemoteStarter(Ssh(), Software(user_modules, self.checkout, send))
+        starter = RemoteStarter(
+            Ssh(), Software(user_modules, self.checkout, send, needed_data or NeededData())
+        )
         self.messages.clear()
         all_hosts = [*hosts, *(Host(name=name, local=True) for name in here)]
         with starter.prepare(all_hosts, self.messages.append, lambda: None) as places:

@@ -185,7 +185,7 @@ def test_examples_work(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         for name, overrides in experiments:
             args = [word for override in overrides for word in ("--set", override)]
             result = CliRunner().invoke(app, ["validate", name, *args])
-            if result.exit_code and "`decentral download" in result.output:
+            if result.exit_code and "decentral download" in result.output:
                 pytest.skip(f"a dataset is missing: {result.output}")
             assert result.exit_code == 0, f"{name} {overrides}: {result.output}"
             assert "differ in graph" not in result.output

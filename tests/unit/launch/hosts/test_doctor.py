@@ -106,7 +106,6 @@ class TestVerdict:
         self,
         look: dict[str, Any],
         routes: dict[Route, dict[str, str]] | None = None,
-        data: str = "digits",
         memory_bytes: int = 8 << 30,
         **changed: Any,
     ) -> list[str]:
@@ -124,7 +123,7 @@ class TestVerdict:
             plan = plan_host(SSH, Host(name=name), probe_result, SOFTWARE)
             reports[name] = HostReport(probe_result | listen_result, plan)
         hosts = Hosts(hosts=tuple(one.plan.host for one in reports.values()), source="test")
-        jobs = load_study_file(Path("default"), [f'data={{name = "{data}"}}']).jobs
+        jobs = load_study_file(Path("default"), ['data={name = "digits"}']).jobs
         return list(find_problems(Findings(reports, {}, routes or {}), hosts, jobs, data_is_sent=False))
 
     @pytest.mark.slow
@@ -137,14 +136,8 @@ class TestVerdict:
             "host b: no port; correct bind and ports"
         ]
 
-    def test_a_missing_dataset_is_a_problem_but_a_firewall_is_not(
-        self, look: dict[str, Any], monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr(Cifar10, "check", lambda _: None)
-        data = self.find_problems(look, {(("a",), ("b",)): {"error": "Connection refused"}}, data="cifar10")
-        assert [one.partition(";")[0] for one in data] == [
-            f"host {name}: it has no dataset folder for cifar10" for name in "ab"
-        ]
+    def test_a_firewall_is_not_a_problem(self, look: dict[str, Any]) -> None:
+        assert self.find_problems(look, {(("a",), ("b",)): {"error": "Connection refused"}}) == []
 
 
 def test_task_with_data_finds_tasks_that_read_dataset_files(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -98,6 +98,14 @@ class TestMemory:
         self.write_cgroup(root, "/slurm/step", "max", used=GIB // 2)
         assert memory_available(root) == GIB
 
+    @pytest.mark.parametrize("group", ["/user", "/user/session"])
+    def test_memory_high_applies_if_it_is_lower(self, root: Path, group: str) -> None:
+        self.write_cgroup(root, "/user", str(5 * GIB), used=GIB)
+        self.write_cgroup(root, "/user/session", "max", used=GIB)
+        for high, available in ((3 * GIB, 2 * GIB), (6 * GIB, 4 * GIB), ("max", 4 * GIB)):
+            self.write(root, f"sys/fs/cgroup{group}/memory.high", f"{high}\n")
+            assert memory_available(root) == available
+
     def test_page_cache_counts_as_available(self, root: Path) -> None:
         # The page cache is this large after the packages of an environment have been unpacked.
         self.write_cgroup(root, "/job", str(4 * GIB), used=3 * GIB, active=GIB, inactive=GIB)

@@ -1,0 +1,33 @@
+"""Tell from the output of OpenSSH why a login or a connection has failed."""
+
+from __future__ import annotations
+
+import re
+
+REFUSAL = re.compile(
+    r"Permission denied \([a-z][\w,@.-]*\)|Too many authentication failures|Host key verification failed"
+    r"|Your (account|password) has expired"
+)
+"""How ssh reports a login that will keep failing until the user acts."""
+_ABSENT = re.compile(
+    r"ssh: (connect to host|Could not resolve hostname) [^/]*|Connection timed out during banner exchange"
+    r"|Timeout, server \S+ not responding|Connection to \S+ closed by remote host"
+    r"|client_loop: send disconnect[^/]*|Read from remote host [^/]*"
+)
+_ABSENT_BEHIND_JUMP_HOST = "stdio forwarding failed"
+_DROPPED = re.compile(
+    r"(kex|ssh)_exchange_identification|Connection closed by UNKNOWN port 65535|Connection reset by \S+ port"
+)
+"""How ssh reports a login that a busy sshd has dropped. An absent host behind a jump host prints this too."""
+DROPPED_REASON = "the connection was closed during the login"
+
+
+def explain_absence(output: str) -> str | None:
+    """Return a short reason if ssh's ``output`` says that the host does not answer, and otherwise None."""
+    if REFUSAL.search(output):
+        return None
+    if match := _ABSENT.search(output):
+        return match[0].removeprefix("ssh: ").strip()
+    if _ABSENT_BEHIND_JUMP_HOST in output:
+        return "the jump host cannot reach it"
+    return DROPPED_REASON if _DROPPED.search(output) else None
