@@ -298,6 +298,8 @@ def _create_remote_executor(
             data_source=data_folder() if options.send_data else None,
             needed_data=find_needed_data(specs),
         ),
+        # In real time, the hosts are part of the experiment.
+        skips_absent=not any(spec.depends_on_machine_speed for spec in specs),
     )
     return _create_cluster(
         specs,

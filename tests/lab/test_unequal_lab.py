@@ -174,6 +174,7 @@ def test_no_job_fails_because_the_data_folder_of_a_host_is_empty(spread, lab3, t
         pytest.skip("DECENTRAL_DATA does not contain MovieLens")
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", extra={2: {"data": "/mnt"}})
     experiment = SWEEP.replace("quadratic", "movielens").replace("nodes = 2", "nodes = 4")
+    experiment = experiment.replace("degree = 1", "degree = 2")
     with Run(tmp_path, experiment, "--hosts", hosts, "--spread", spread) as run:
         assert run.wait_for_exit(300) == 0, run.output
     assert run.output.count("WARNING: host h2 is left out of the run") == 1
