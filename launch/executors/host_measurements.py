@@ -37,13 +37,16 @@ class HostMeasurements:
         self._connections = connections
         self._interruption = interruption
 
-    def time_sample(self, job: JobSpec) -> dict[str, float]:
+    def time_sample(self, job: JobSpec, names: Sequence[str] = ()) -> dict[str, float]:
         """Return the seconds that a core needs for one sample of ``job``, on each host that can train it.
+
+        ``names`` selects the hosts. By default, all hosts that may get nodes are timed.
 
         Raises:
             RunFailed: the training has failed on all hosts.
         """
-        answers = self._try_training(job, [host.name for host in self._hosts.hosts if host.share], timed=True)
+        names = names or [host.name for host in self._hosts.hosts if host.share]
+        answers = self._try_training(job, names, timed=True)
         if sample_s := {name: answer["sample_s"] for name, answer in answers.items() if "sample_s" in answer}:
             return sample_s
         name, answer = next(iter(answers.items()))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from math import ceil
+from math import ceil, inf
 from typing import Any, TypeAlias
 
 from decentral.errors import RunFailed
@@ -27,8 +27,10 @@ _Facts: TypeAlias = Mapping[str, Mapping[str, Any]]
 
 _SAME_SPEED = 0.8
 """A core counts as fast as the fastest if it has this fraction of its speed, because short trials vary."""
-_TRIALS = 3
-"""A host counts as slow only if it is slow in this many trials in a row."""
+_FURTHER_TRIALS = 2
+"""How often a host that seems slow is timed again. Its best result counts."""
+_CLEARLY_SLOW = 0.2
+"""A host with a lower relative speed is not timed again if its steps are long, because the run would wait."""
 _NEGLIGIBLE_S = 2.0
 """The speeds are ignored if the slowest host alone would need less than this time for all training."""
 
@@ -66,15 +68,25 @@ def add_speeds(jobs: Sequence[JobSpec], hosts: Hosts, facts: _Facts, measurement
 def _find_slow_hosts(
     job: JobSpec, sample_s: Mapping[str, float], measurements: Measurements
 ) -> dict[str, float]:
-    """Return the relative speed of each slow host, given the result ``sample_s`` of a first trial."""
-    speeds = _select_slow(sample_s)
-    with suppress(RunFailed):
-        for _ in range(_TRIALS - 1):
-            if all(sample_s[name] * job.training.sgd.batch >= 4 * LONG_STEP_S for name in speeds):
-                break  # No host is slow, or further trials would delay the run.
-            again = _select_slow(measurements.time_sample(job))
-            speeds = {name: max(speed, again[name]) for name, speed in speeds.items() if name in again}
-    return speeds
+    """Return the relative speed of each slow host, given the result ``sample_s`` of a first trial.
+
+    Further trials time one host after another, because hosts may be virtual machines on the same cores.
+    """
+    fastest = min(sample_s, key=sample_s.__getitem__)
+    first_speeds = _select_slow(sample_s)
+    certain = {
+        name: speed
+        for name, speed in first_speeds.items()
+        if speed < _CLEARLY_SLOW and sample_s[name] * job.training.sgd.batch >= LONG_STEP_S
+    }
+    doubtful = {name: speed for name, speed in first_speeds.items() if name not in certain}
+    best_s: dict[str, float] = {}
+    for _ in range(_FURTHER_TRIALS):
+        for name in (fastest, *doubtful) if doubtful else ():
+            with suppress(RunFailed):  # The jobs will find out what is wrong with the host.
+                best_s[name] = min(best_s.get(name, inf), measurements.time_sample(job, [name])[name])
+        doubtful = {name: speed for name, speed in _select_slow(best_s).items() if name in doubtful}
+    return certain | doubtful
 
 
 def _select_slow(sample_s: Mapping[str, float]) -> dict[str, float]:
@@ -109,7 +121,7 @@ def divide_nodes(
     """
     fast_cores = sum(count for name, count in cores.items() if name not in core_speeds)
     fast_nodes = 0
-    counts = dict.fromkeys(core_speeds, 0)
+    counts = {name: 0 for name in cores if name in core_speeds}
 
     def estimate_round(name: str) -> tuple[float, float]:
         nodes_per_core = parallel_jobs * (counts[name] + 1) / cores[name]

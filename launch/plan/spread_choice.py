@@ -46,8 +46,8 @@ _ROUND_S = 0.01
 class Measurements(Protocol):
     """The source of the measurements of the hosts."""
 
-    def time_sample(self, job: JobSpec) -> Mapping[str, float]:
-        """Return the seconds that a core of each host needs to train on one sample of ``job``."""
+    def time_sample(self, job: JobSpec, names: Sequence[str] = ()) -> Mapping[str, float]:
+        """Return the seconds that a core needs for a sample of ``job``, on the hosts ``names`` or on all."""
 
     def test_links(self, *, required: bool) -> LinkReport:
         """Return the state of the links between the hosts. ``required`` says that jobs must be split."""
@@ -60,7 +60,7 @@ class LocalMeasurements:
     hosts: Hosts
     links: LinkReport = LinkReport((), ASSUMED_LINK_BPS)  # noqa: RUF009 - a tuple is immutable
 
-    def time_sample(self, job: JobSpec) -> Mapping[str, float]:
+    def time_sample(self, job: JobSpec, names: Sequence[str] = ()) -> Mapping[str, float]:
         from decentral.launch.trainers.local import load_task
         from decentral.launch.trainers.sample_time import measure_sample_s
 

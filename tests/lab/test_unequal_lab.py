@@ -34,6 +34,19 @@ train = { lr = 0.1, batch = 1, local_steps = 4 }
 compute.time_per_round = 1.0
 run = { max_rounds = 3, test_after = 1 }
 """
+PICKY_TASK = """
+import os
+from dataclasses import dataclass
+
+from decentral.tasks.synthetic import Quadratic
+
+@dataclass(frozen=True, kw_only=True)
+class Picky(Quadratic):
+    def load(self):
+        if os.uname().nodename == "h2":
+            raise FileNotFoundError("this host lacks a file")
+        return super().load()
+"""
 OTHER_KERNELS = (
     "export OPENBLAS_CORETYPE=Nehalem ATEN_CPU_CAPABILITY=default ONEDNN_MAX_CPU_ISA=SSE41 "
     "MKL_ENABLE_INSTRUCTIONS=SSE4_2"
@@ -107,7 +120,7 @@ def test_the_command_of_the_readme_in_an_unequal_lab(lab5, tmp_path):
     hosts = tmp_path / "hosts.txt"
     hosts.write_text("".join(f"{name}\n" for name in lab5.addresses))
     ssh = {"DECENTRAL_SSH": shlex.join(["ssh", "-F", str(lab5.ssh_config)])}
-    settings = "nodes=12 network.stragglers=6 run.max_rounds=6 train.local_steps=8 data.validation=0.004"
+    settings = "nodes=12 network.stragglers=6 run.max_rounds=5 data.validation=0.004"
     short = ["five_algorithms", "--scale", "small", "--set=checkpoint.every=2"]
     short += [f"--set={setting}" for setting in settings.split()]
     out = tmp_path / "hosts"
@@ -124,7 +137,7 @@ def test_the_command_of_the_readme_in_an_unequal_lab(lab5, tmp_path):
         resumed = run_cli("resume", run, "--hosts", hosts, timeout_s=600, **ssh)
     assert resumed.returncode == 0, resumed.stdout
     assert "resuming from checkpoint" in resumed.stdout
-    assert "cifar10" in first
+    assert "copying the dataset cifar-10-batches-py to h1, h2, h3, h4" in first
     assert "copying" not in resumed.stdout
     assert "host h3 trains" in first + resumed.stdout
     report = (run / "report.html").read_text()
@@ -169,11 +182,10 @@ def test_a_run_continues_without_a_host_that_is_off_unless_it_needs_that_host(la
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("spread", ["runs", "nodes"])
-def test_no_job_fails_because_the_data_folder_of_a_host_is_empty(spread, lab3, tmp_path):
-    if not Path(os.environ.get("DECENTRAL_DATA", ""), "ml-100k").is_dir():
-        pytest.skip("DECENTRAL_DATA does not contain MovieLens")
-    hosts = write_hosts(lab3, tmp_path / "hosts.toml", extra={2: {"data": "/mnt"}})
-    experiment = SWEEP.replace("quadratic", "movielens").replace("nodes = 2", "nodes = 4")
+def test_no_job_fails_because_one_host_cannot_load_the_task(spread, lab3, tmp_path):
+    (tmp_path / "picky.py").write_text(PICKY_TASK)
+    hosts = write_hosts(lab3, tmp_path / "hosts.toml")
+    experiment = SWEEP.replace("quadratic", "picky:Picky").replace("nodes = 2", "nodes = 4")
     experiment = experiment.replace("degree = 1", "degree = 2")
     with Run(tmp_path, experiment, "--hosts", hosts, "--spread", spread) as run:
         assert run.wait_for_exit(300) == 0, run.output

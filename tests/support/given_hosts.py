@@ -25,9 +25,10 @@ class GivenMeasurements:
     odd_hosts: tuple[str, ...] = ()
     requests: list[str] = field(default_factory=list)
 
-    def time_sample(self, job):
+    def time_sample(self, job, names=()):
         self.requests.append("time")
-        return {host.name: self.sample_s * self.slowdowns.get(host.name, 1) for host in self.hosts.hosts}
+        names = names or [host.name for host in self.hosts.hosts]
+        return {name: self.sample_s * self.slowdowns.get(name, 1) for name in names}
 
     def check_same_rounding(self, job, names):
         self.requests.append("rounding")

@@ -73,9 +73,9 @@ def test_hosts_of_about_equal_speed_get_the_same_placement_in_every_run():
 
 def test_a_host_that_is_slow_in_only_one_trial_counts_as_fast():
     class Disturbed(GivenMeasurements):
-        def time_sample(self, job):
-            result = super().time_sample(job)
-            self.slowdowns = {"h2": 2}
+        def time_sample(self, job, names=()):
+            result = super().time_sample(job, names)
+            self.slowdowns = {}
             return result
 
     counts = count_nodes(place(make_jobs([100], nodes=24), Disturbed(make_hosts(3, 2), slowdowns={"h1": 3})))
