@@ -55,6 +55,7 @@ RELEASES = {
     "a525c882": ("all", "own", "features"),
     "b7fd7f77": ("all", "own", "features", "automatic"),
     "a36ba498": ("all", "own", "features", "automatic", "functions"),
+    "6dd9d6b8": ("all", "own", "features", "automatic", "functions", "models"),
 }
 """The runs in the archive of each release."""
 RUNS = [(release, name) for release, names in RELEASES.items() for name in names]
@@ -65,6 +66,7 @@ if not os.environ.get("DECENTRAL_RELEASED"):  # The runs in that folder cover ne
         ("4cd385f7", "features"),
         ("b7fd7f77", "automatic"),
         ("a36ba498", "functions"),
+        ("6dd9d6b8", "models"),
     }
 REPEATED_EXPERIMENTS = {
     ("4cd385f7", "own"),
@@ -73,6 +75,7 @@ REPEATED_EXPERIMENTS = {
     ("b7fd7f77", "own"),
     ("b7fd7f77", "features"),
     *(("a36ba498", name) for name in RELEASES["b7fd7f77"]),
+    *(("6dd9d6b8", name) for name in RELEASES["a36ba498"]),
 }
 """The runs whose experiment file is also in an earlier archive."""
 ROUNDING_NOISE = {"Pairs": [*range(6), *range(60, 66)]}

@@ -3,7 +3,7 @@
     python -m tests.released.store VERSION.tar.xz [PROGRAM ...]
 
 PROGRAM is the command that starts the released version; the default is ``decentral``. The archive holds the
-documented interface, the platform, and five runs with checkpoints, logs and models:
+documented interface, the platform, and six runs with checkpoints, logs and models:
 
 * ``all``: every algorithm on the quadratic task.
 * ``own``: a custom task and a custom algorithm.
@@ -13,6 +13,8 @@ documented interface, the platform, and five runs with checkpoints, logs and mod
   client sampling, an asynchronous server, ``node.tensors``, ``time_per_step`` and an arm's own grid.
 * ``functions``: ``node.compute``, a custom loss, public samples, a subclass of FedAvg, custom poisoning and a
   schedule in rounds.
+* ``models``: ``data.model``, compiled convolutions, ``node.predict_with``, vectors in PyTorch's order and
+  streaming TCP with download limits.
 """
 
 from __future__ import annotations
@@ -296,6 +298,86 @@ def mark(inputs, labels):
     labels[:] = 0
     return inputs, labels
 '''
+MODELS_EXPERIMENT = """
+name = "models"
+nodes = 4
+seeds = [1]
+target = 0.6
+data = { name = "digits", model = "my_models:make_model" }
+[train]
+lr = 0.1
+batch = 8
+local_steps = 2
+[network]
+name = "star"
+fast_mbps = 5.0
+stragglers = 1
+tcp = true
+contention = "both"
+[compute]
+time_per_step = 0.005
+[run]
+max_rounds = 16
+test_after = 8
+[checkpoint]
+every = 8
+[[arm]]
+name = "Ensemble"
+algorithm = "my_models:Ensemble"
+topology = "ring"
+[[arm]]
+name = "Streaming"
+algorithm = { name = "divshare", recipients = 2 }
+fragments.count = 4
+run.max_rounds = 40
+"""
+MODELS_MODULE = '''"""A model for a built-in dataset, and an algorithm that predicts with several models."""
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import torch
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+
+from decentral.mixing import average
+from decentral.topology.graphs import Topology
+
+
+def make_model():
+    return nn.Sequential(
+        nn.Conv2d(1, 4, 3), nn.Tanh(), nn.Conv2d(4, 4, 3), nn.Tanh(), nn.Flatten(), nn.Linear(64, 10)
+    )
+
+
+def proximal_loss(model, inputs, targets, start):
+    drift = parameters_to_vector(model.parameters()) - start
+    return nn.functional.cross_entropy(model(inputs), targets) + 0.05 * drift.square().sum()
+
+
+def vote(model, inputs, others):
+    return torch.stack([each(inputs) for each in (model, *others)]).mean(0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Ensemble:
+    """Every node trains with a proximal term, averages, and predicts together with its neighbors."""
+
+    synchronous: ClassVar[bool] = True
+    uses_torch: ClassVar[bool] = True
+    local_steps: int
+    topology: Topology
+
+    def run(self, node):
+        whole = node.fragments()
+        for t in node.rounds():
+            node.train(self.local_steps, loss=proximal_loss, start=node.x.copy())
+            neighbors = self.topology.targets(node.id, t, 0)
+            model = node.message(t, 0, whole)
+            received = node.exchange(t, [(j, model) for j in neighbors], [(j, 0) for j in neighbors])
+            node.update(average, received, whole)
+            node.predict_with(vote, others=[node.frozen(message.values) for message in received])
+'''
 MIXING_MATRIX = """\
 0.6 0.3 0.0 0.1
 0.1 0.6 0.3 0.0
@@ -405,8 +487,11 @@ def find_machine_paths(folder: Path) -> list[str]:
     ]
 
 
-def store_run(folder: Path, name: str, experiment: str, program: Sequence[str]) -> None:
-    """Run an experiment, and keep its run folder with one checkpoint per job and without the report."""
+def store_run(folder: Path, name: str, experiment: str, program: Sequence[str]) -> bool:
+    """Run an experiment, and keep its run folder with one checkpoint per job and without the report.
+
+    On a busy machine, a job can end before its first checkpoint. The result is then False.
+    """
     (folder / f"{name}.toml").write_text(experiment, encoding="utf-8")
     environment = {**os.environ, **pin_dispatch(), "PYTHONDONTWRITEBYTECODE": "1"}
     subprocess.run(
@@ -419,13 +504,15 @@ def store_run(folder: Path, name: str, experiment: str, program: Sequence[str]) 
     for job in run.glob("*/seed-1"):
         checkpoints = list_checkpoints(job)
         if not checkpoints:
-            sys.exit(f"{job.relative_to(folder)} ended before its first checkpoint; run this command again")
+            shutil.rmtree(run)
+            return False
         for other in {*(job / "checkpoints").iterdir()} - {checkpoints[0]}:
             shutil.rmtree(other)
     manifest = (run / "manifest.json").read_text(encoding="utf-8")
     for place, shown in ((str(folder), "/home/user"), (sys.prefix, "/opt/decentral")):
         manifest = manifest.replace(place, shown)
     (run / "manifest.json").write_text(manifest, encoding="utf-8")
+    return True
 
 
 def main() -> None:
@@ -439,17 +526,20 @@ def main() -> None:
         "features": FEATURES_EXPERIMENT,
         "automatic": AUTOMATIC_EXPERIMENT,
         "functions": FUNCTIONS_EXPERIMENT,
+        "models": MODELS_EXPERIMENT,
     }
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         (folder / "my_file.py").write_text(CUSTOM_MODULE, encoding="utf-8")
         (folder / "my_functions.py").write_text(FUNCTIONS_MODULE, encoding="utf-8")
+        (folder / "my_models.py").write_text(MODELS_MODULE, encoding="utf-8")
         shutil.copy(ROOT / "tests" / "regression" / "tasks.py", folder / "regression_tasks.py")
         (folder / "weights.txt").write_text(MIXING_MATRIX, encoding="utf-8")
         for example in ("cmfd", "fedbuff", "fedprox", "powergossip"):
             shutil.copy(ROOT / "examples" / example / f"{example}.py", folder)
         for name, experiment in experiments.items():
-            store_run(folder, name, experiment, program)
+            if not any(store_run(folder, name, experiment, program) for _ in range(5)):
+                sys.exit(f"A job of {name} always ended before its first checkpoint; use an idle machine")
         (folder / "runs").rmdir()
         interface = {
             "options": dict(list_cli_options(program)),

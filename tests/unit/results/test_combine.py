@@ -205,12 +205,11 @@ def test_a_sweep_needs_the_same_seeds_in_all_arms(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("release", ["4ed473b", "4cd385f7", "a525c882", "b7fd7f77", "a36ba498"])
+@pytest.mark.parametrize("release", ["4ed473b", "4cd385f7", "a525c882", "b7fd7f77", "a36ba498", "6dd9d6b8"])
 def test_keys_that_a_release_lacks_are_no_difference(tmp_path, release):
     old = unpack(release, tmp_path) / "all"
-    old_defaults = (
-        [] if release in ("b7fd7f77", "a36ba498") else ["network.sd_mbps=0.5", "network.min_mbps=0.1"]
-    )
+    has_old_defaults = release in ("4ed473b", "4cd385f7", "a525c882")
+    old_defaults = ["network.sd_mbps=0.5", "network.min_mbps=0.1"] if has_old_defaults else []
     resolved = load_study_file(tmp_path / "all.toml", old_defaults, [2]).experiment.resolved()
     new = write(tmp_path / "new", seeds=(2,), resolved=resolved)
     jobs = [{"arm": arm["name"], "seed": 2, "folder": "none", "state": "waiting"} for arm in resolved["arms"]]
@@ -218,7 +217,7 @@ def test_keys_that_a_release_lacks_are_no_difference(tmp_path, release):
     assert group(old, new) == ([arm["name"] for arm in resolved["arms"]], "")
 
 
-@pytest.mark.parametrize("release", ["4ed473b", "4cd385f7", "a525c882", "b7fd7f77", "a36ba498"])
+@pytest.mark.parametrize("release", ["4ed473b", "4cd385f7", "a525c882", "b7fd7f77", "a36ba498", "6dd9d6b8"])
 def test_a_released_run_has_the_settings_of_its_repeat(tmp_path, release):
     old = unpack(release, tmp_path) / "all"
     resolved = load_experiment(RunFolder(old)).resolved()
