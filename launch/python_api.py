@@ -12,12 +12,12 @@ from itertools import count
 from os import PathLike
 from pathlib import Path
 from types import FunctionType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 
 from decentral.breakpoints import find_breakpoint, skip_breakpoints
 from decentral.errors import ConfigError, DecentralError, format_problem, format_ranges
 from decentral.installed import RUNS
-from decentral.launch.cli.options import DEFAULT_EXPERIMENT, ExecutorName, list_resume_options
+from decentral.launch.cli.options import DEFAULT_EXPERIMENT, ExecutorName, Spread, list_resume_options
 from decentral.notes import Note
 from decentral.results.notebook import Results
 from decentral.shell import format_command
@@ -124,6 +124,7 @@ def run(
     memory: str | None = None,
     arms: str | Sequence[str] | None = None,
     reuse: bool | None = None,
+    spread: Spread = "auto",
 ) -> FinishedRun:
     """Run an experiment, like the command ``decentral run``, and return its results.
 
@@ -143,6 +144,8 @@ def run(
         memory: the most memory to plan with on each host, such as ``"64GB"``.
         arms: the names of the arms to run. The default is all arms.
         reuse: whether to reuse finished jobs from ``out``. By default, only sweeps do.
+        spread: how to use several ``hosts``. ``runs`` places each job on one host, ``nodes`` splits every
+            job, and ``auto`` splits jobs only if that promises a clear gain.
 
     Raises:
         ConfigError: the experiment or an argument is invalid. Nothing has been started.
@@ -161,6 +164,7 @@ def run(
 
     if threading.current_thread() is not threading.main_thread():
         raise ConfigError("decentral.run handles signals, so it must be called from the main thread")
+    _check_spread(spread, hosts)
     folder, scope = None, ExitStack()
     try:
         scope.enter_context(isolate_imports())
@@ -188,13 +192,21 @@ def run(
             executor=choose_executor(chosen, found_hosts),
             command=("decentral.run", str(experiment) if isinstance(experiment, str | Path) else "{...}"),
             hosts=found_hosts,
+            spread=spread,
             report=report,
             track=track,
             cores=cores,
             memory=memory,
             reuse=reuse,
             resume_options=list_resume_options(
-                {"hosts": hosts, "cores": cores, "memory": memory, "no_report": not report, "track": track}
+                {
+                    "hosts": hosts,
+                    "spread": spread,
+                    "cores": cores,
+                    "memory": memory,
+                    "no_report": not report,
+                    "track": track,
+                }
             ),
             overrides=(
                 *(word for override in overrides for word in ("--set", override)),
@@ -219,6 +231,13 @@ def run(
         scope.close()
         if folder is not None:
             clear_launcher(RunFolder(folder))
+
+
+def _check_spread(spread: str, hosts: str | Path | None) -> None:
+    if spread not in get_args(Spread):
+        raise ConfigError(format_problem("spread", spread, "is unknown", 'use "auto", "runs" or "nodes"'))
+    if spread != "auto" and hosts is None:
+        raise ConfigError(format_problem("spread", spread, "has no effect without hosts", "add hosts"))
 
 
 def _add_next_steps(error: DecentralError, folder: Path, resume_options: Sequence[str]) -> None:

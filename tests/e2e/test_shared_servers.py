@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from typer.testing import CliRunner
 
 import decentral
-from decentral.errors import Interrupted
+from decentral.errors import ConfigError, Interrupted
+from decentral.launch import executor_setup
 from decentral.launch.cli import app
 from decentral.launch.jobs import JobScheduler
 from decentral.launch.run_folder.folder import RunFolder
@@ -72,6 +74,24 @@ def test_status_prints_the_command_that_the_stopped_run_has_printed(stopping, tm
     output = launch("resume", "shared", "--memory", "9GB", "--no-report")
     assert read_resume_command() == output.splitlines()[-1].strip()
     assert read_resume_command().endswith(" --memory 9GB --no-report")
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_a_run_from_python_takes_the_spread(stopping, tmp_path):
+    (tmp_path / "hosts.toml").write_text('[[host]]\nname = "localhost"\n')
+    choose_spread = Mock(wraps=executor_setup.choose_spread)
+    stopping.setattr(executor_setup, "choose_spread", choose_spread)
+    with pytest.raises(Interrupted):
+        decentral.run("my.toml", out="runs", hosts="hosts.toml", spread="nodes", report=False)
+    assert "nodes" in choose_spread.call_args.args
+    assert read_resume_command().endswith(" --spread nodes --no-report")
+
+
+@pytest.mark.parametrize(("spread", "problem"), [("jobs", "is unknown"), ("runs", "no effect without hosts")])
+def test_a_run_from_python_checks_the_spread(spread, problem):
+    with pytest.raises(ConfigError, match=problem):
+        decentral.run(spread=spread)
 
 
 @pytest.mark.slow
