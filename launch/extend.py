@@ -14,6 +14,7 @@ from decentral.errors import ConfigError, format_problem
 from decentral.files.atomic_write import make_write_error
 from decentral.files.run_records import (
     JobEntry,
+    list_jobs_with_hosts,
 )
 from decentral.launch.earlier_run import (
     list_resume_warnings,
@@ -84,7 +85,7 @@ def _extend_jobs(
     arms = [arm.model_copy(update={"run": arm.run.model_copy(update=limits)}) for arm in experiment.arms]
     study = build_study(experiment.model_copy(update={"arms": tuple(arms), "tune": None}))
     study = replace(study, jobs=[spec for spec in study.jobs if (spec.arm.name, spec.seed) in states])
-    entries = status.manifest["jobs"]
+    entries = list_jobs_with_hosts(status.manifest)
     check_same_data(create_jobs(study.jobs, arms, RunFolder(original)), entries, display)
     for warning in list_resume_warnings(status.manifest, experiment, options.code):
         display.show(Note.warning(warning))
@@ -164,6 +165,7 @@ def _continue_job(
     else:
         _copy_checkpoint(checkpoint, job.folder)
         is_reusable = _has_same_software(job.identity, entry.get("identity"))
+        job = replace(job, ran_on=entry["ran_on"])
         return prepare_resume(job, job.identity if is_reusable else None, display)
     display.note(f"{job.spec.name} starts again from round 0, because {reason}")
     return job

@@ -231,6 +231,8 @@ class JobScheduler:
         queued to run again. ``stop_cause`` is recorded if a signal has interrupted the job.
         """
         display, wall_s = self._display, time.monotonic() - self._start_times_s.pop(job.number)
+        hosts = outcome.ran_on if outcome.placement else job.available_hosts  # Local inline jobs have none.
+        job = replace(job, ran_on=(*job.ran_on, *(host for host in hosts if host not in job.ran_on)))
         if outcome.state == "failed" and may_retry:
             history = self._restarts[job.number]
             if history.record_failure(job, outcome) and not self._executor.lacks_hosts:
@@ -436,7 +438,7 @@ def prepare_resume(
     old files are moved to a subfolder.
 
     Args:
-        job: the unfinished job.
+        job: the unfinished job. It keeps its ``ran_on`` only if it continues from a checkpoint.
         original_identity: the hash of the job's code, settings and data when the job first started. If the
             job continues from a checkpoint and the hash has changed, later runs cannot reuse the job's
             results.
@@ -450,7 +452,7 @@ def prepare_resume(
         PreflightError: other processes still write to the job folder, or the folder cannot be changed.
     """
     if not job.folder.path.is_dir():
-        return job
+        return replace(job, ran_on=())
     if is_restart:
         with suppress(OSError):
             (job.folder.path / LOCK_FILE).unlink()
@@ -481,7 +483,7 @@ def prepare_resume(
     backup = _move_files_aside(job.folder)
     if backup is not None:
         display.note(f"{name}: restarting, because there is no checkpoint; the old files are in {backup}")
-    return job
+    return replace(job, ran_on=())
 
 
 def restart_damaged(job: Job, display: Progress) -> Job:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from decentral.errors import ConfigError
@@ -23,7 +23,11 @@ from decentral.launch.run_folder.code_copies import CODE_FOLDER, read_user_code
 from decentral.launch.run_folder.comparison import JobComparison, compare_runs
 from decentral.launch.run_folder.folder import TUNING, RunFolder
 from decentral.launch.run_folder.input_files import use_input_copies
-from decentral.launch.run_folder.setup_differences import is_same_version, list_setup_differences
+from decentral.launch.run_folder.setup_differences import (
+    explain_moved_jobs,
+    is_same_version,
+    list_setup_differences,
+)
 from decentral.launch.run_options import Repetition, RunOptions
 from decentral.launch.session import run_experiment
 from decentral.launch.user_code.imports import use_folders
@@ -135,10 +139,12 @@ class Comparison:
     Attributes:
         jobs: the result for each job, including the jobs of a hyperparameter tuning.
         setup: the differences between the two set-ups that can change results.
+        moved: the names of the differing jobs whose hosts explain the difference, by explanation.
     """
 
     jobs: list[JobComparison]
     setup: list[str]
+    moved: dict[str, list[str]] = field(default_factory=dict)
 
 
 def compare_repetition(original: Path, repetition: Path) -> Comparison:
@@ -154,14 +160,20 @@ def compare_repetition(original: Path, repetition: Path) -> Comparison:
         original = old_folder
     has_tuning = all((run / TUNING / "manifest.json").exists() for run in (original, repetition))
     jobs, setup = [], list[str]()
+    moved: dict[str, list[str]] = {}
     for part in (TUNING, "") if has_tuning else ("",):
         old, new = (read_manifest(run / part) for run in (original, repetition))
         compared = compare_runs(original / part, repetition / part, same_version=is_same_version(old, new))
-        jobs += [replace(each, job=f"{each.job} (tuning)") if part else each for each in compared]
+        causes = explain_moved_jobs(old, new)
+        for each in compared:
+            name = f"{each.job} (tuning)" if part else each.job
+            jobs.append(replace(each, job=name))
+            if each.verdict == "different" and each.job in causes:
+                moved.setdefault(causes[each.job], []).append(name)
         setup += list_setup_differences(old, new)
     if has_tuning:
         setup += _compare_choices(original, repetition)
-    return Comparison(jobs, list(dict.fromkeys(setup)))
+    return Comparison(jobs, list(dict.fromkeys(setup)), moved)
 
 
 def _compare_choices(original: Path, repetition: Path) -> Iterator[str]:

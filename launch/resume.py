@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from decentral.files.integrity import find_damage
+from decentral.files.run_records import list_jobs_with_hosts
 from decentral.launch.earlier_run import (
     UNTUNED,
     check_script,
@@ -150,7 +151,7 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
         engines = choose_engines(specs)
         for arm, note in fallback_notes(engines).items():
             display.show(Note(f'arm "{arm}": {note}'))
-        entries = status.manifest["jobs"]
+        entries = list_jobs_with_hosts(status.manifest)
         measured = dict(zip(specs, measure_footprints(specs, engines), strict=True))
         specs = list(measured.values())
         all_jobs = create_jobs(
@@ -166,7 +167,12 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
             jobs = [
                 restart_damaged(job, display)
                 if (job.arm.name, job.seed) in damaged
-                else prepare_resume(job, entries[job.number].get("identity"), display, checkpoint_mismatch)
+                else prepare_resume(
+                    replace(job, ran_on=entries[job.number]["ran_on"]),
+                    entries[job.number].get("identity"),
+                    display,
+                    checkpoint_mismatch,
+                )
                 for job in assign_identities(jobs, session.hosts)
             ]
             manifest = Manifest.for_resumed_run(

@@ -2,8 +2,9 @@
 
 Each job has an *identity*, a hash of everything that could change a number in its logs: the arm's settings,
 the seed, the contents of its input files, the loaded data, the user's modules, decentral's code, the package
-versions, the operating system and the processors. Jobs with the same identity have the same results. A job
-whose results depend on wall-clock time has no identity.
+versions and the operating system. Jobs with the same identity have the same results on the same processors,
+so a job is reused only if the processors that ran it are among the hosts. A job whose results depend on
+wall-clock time has no identity.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from decentral.files.integrity import find_damage, lacks_models, sync_job
 from decentral.files.old_settings import depends_on_sending_rule, has_custom_algorithm
 from decentral.files.run_records import (
     JobEntry,
+    JobHost,
     read_manifest,
 )
 from decentral.installed import LACKS_LINKS, PACKAGE, recorded_files
@@ -59,10 +61,9 @@ _HASHED_PER_MODULE = ("decentral.nodes", "decentral.topologies")
 _DIFFERENCES = (
     "with different code",
     "with different settings or data",
-    "on another kind of processor (with a GPU: on another host)",
     "with different versions of Python or packages, or on another operating system",
 )
-"""How to describe a difference in each of the four hashes that make up an identity."""
+"""How to describe a difference in each of the three hashes that make up an identity."""
 _REAL_TIME_CAUSE = (
     'the results depend on real time (run.clock = "wall" or compute.time_per_round = "measured")'
 )
@@ -76,7 +77,7 @@ def assign_identities(
 
     The jobs must have been validated already. A job gets no identity, and is never reused, if its results
     depend on wall-clock time or if its data cannot be hashed. ``note`` receives one message for each distinct
-    reason why jobs have no identity.
+    reason why jobs have no identity. Every job also gets ``hosts`` as its ``available_hosts``.
     """
     digests: dict[object, str] = {}
     settings: dict[str, str] = {}
@@ -97,18 +98,11 @@ def assign_identities(
 
     def identify(job: Job) -> Job:
         arm = job.arm
-        # The host facts do not list GPUs, so the host name stands for its GPUs.
-        machines = sorted(
-            {name if arm.train.device != "cpu" else facts["cpu"] for name, facts in hosts.items()}
-        )
-        hashes = (
-            _cached_code_digest(arm, code_digests),
-            _hash([settings[arm.name], job.seed]),
-            _hash(machines),
-            packages,
-        )
+        hashes = _cached_code_digest(arm, code_digests), _hash([settings[arm.name], job.seed]), packages
         return replace(job, identity="-".join(hashes))
 
+    available = [{"host": name, "cpu": facts["cpu"]} for name, facts in hosts.items()]
+    jobs = [replace(job, available_hosts=available) for job in jobs]
     return [identify(job) if job.arm.name in settings else job for job in jobs]
 
 
@@ -360,6 +354,19 @@ def _find_obstacle(job: Job, source: Path, entry: JobEntry) -> str | None:
         return f"{changed} has changed since the earlier run read it"
     if job.arm.run.save_models and lacks_models(source):
         return f"the final models in {source} were deleted"
+    return _find_missing_processors(job, entry)
+
+
+def _find_missing_processors(job: Job, entry: JobEntry) -> str | None:
+    """Return why the hosts of ``job`` may round differently from those of ``entry``, or None."""
+
+    def name(host: JobHost) -> str:  # The host facts do not list GPUs, so the host name stands for its GPUs.
+        return host["cpu"] if job.arm.train.device == "cpu" else f"the GPUs of {host['host']} ({host['cpu']})"
+
+    if not entry.get("ran_on"):
+        return "the earlier run has not recorded its processors"
+    if missing := {*map(name, entry["ran_on"])} - {*map(name, job.available_hosts)}:
+        return f"the earlier run used a processor that is not among the hosts: {', '.join(sorted(missing))}"
     return None
 
 

@@ -7,9 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, TypedDict, cast
+from typing import Any, Literal, TypeAlias, TypedDict, cast
 
 from decentral.files.event_log import read_json
+
+JobHost: TypeAlias = Mapping[str, str]
+"""A host of a job: its name ``host`` and its ``cpu``.
+
+The optional keys ``trial`` and ``digest`` hash the settings and the result of its trial training.
+"""
 
 
 class JobEntry(TypedDict, total=False):
@@ -29,6 +35,7 @@ class JobEntry(TypedDict, total=False):
     compiled: bool
     training: Mapping[str, Mapping[str, Any]]
     placement: Mapping[str, str] | None
+    ran_on: Sequence[JobHost]  # unlike ``placement``, this includes the hosts before a restart or resume
     devices: Mapping[str, str] | None
     data_fingerprint: str | None
     identity: str | None
@@ -105,6 +112,34 @@ class ResolvedRecord(TypedDict, total=False):
 def read_manifest(run: Path) -> ManifestRecord:
     """Return the manifest of the run folder ``run``. It is empty if the file is missing or damaged."""
     return cast(ManifestRecord, read_json(run / "manifest.json"))
+
+
+def list_jobs_with_hosts(manifest: ManifestRecord) -> list[JobEntry]:
+    """Return the jobs of ``manifest``, with every host that may have computed a part of a job in ``ran_on``.
+
+    Earlier releases lack that key, and a killed launcher has not updated it for the jobs that were running.
+    """
+    sessions: list[SessionEntry] = [manifest, *manifest.get("resumed", ())]
+    hosts = [
+        [{"host": each["host"], "cpu": each["cpu"]} for each in session.get("hosts", ())]
+        for session in sessions
+    ]
+    all_hosts = [host for session_hosts in hosts for host in session_hosts]
+    continued = {
+        (job["arm"], job["seed"])
+        for session in sessions
+        for job in session.get("jobs", ())
+        if job.get("checkpoint")
+    }
+
+    def find_hosts(job: JobEntry) -> Sequence[JobHost]:
+        if "ran_on" in job:
+            return [*job["ran_on"], *hosts[-1]] if job["state"] == "waiting" else job["ran_on"]
+        if (job["arm"], job["seed"]) in continued or any(each["rounds"] for each in job.get("restarts", ())):
+            return all_hosts
+        return [each for each in all_hosts if each["host"] in (job.get("placement") or ())] or all_hosts
+
+    return [job | {"ran_on": find_hosts(job)} for job in manifest.get("jobs", ())]
 
 
 def get_code_history(manifest: ManifestRecord) -> CodeVersions:

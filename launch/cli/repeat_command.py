@@ -105,10 +105,15 @@ def _show_verdict(comparison: Comparison) -> None:
             echo(f"also {verdict}: {', '.join(job.job for job in more)}")
     if comparison.setup:
         echo("\n  ".join(["The set-ups differ:", *comparison.setup]))
-    elif counts["different"]:
+    for cause, names in comparison.moved.items():
+        echo(f"These jobs {cause}, which can change their results: {', '.join(names)}")
+    has_unexplained_jobs = counts["different"] > sum(map(len, comparison.moved.values()))
+    # Another CPU among the hosts explains only the jobs that it has run.
+    if has_unexplained_jobs and all(line.startswith("CPU: ") for line in comparison.setup):
+        jobs_text = "the other jobs that differ" if comparison.moved else "the jobs that differ"
         echo(
-            "No difference was found in the versions, the commit, the CPU or the data. Check whether your "
-            "code uses unseeded random numbers, the clock, environment variables or other files."
+            f"No difference was found in the versions, the commit, the CPU or the data of {jobs_text}. Check "
+            "whether your code uses unseeded random numbers, the clock, environment variables or other files."
         )
     rest = f"{counts['identical']} identical, {counts['not comparable']} not comparable"
     if counts["different"]:

@@ -5,6 +5,7 @@ A ``Supervisor`` decides which commands each event requires.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import math
 import secrets
@@ -15,6 +16,7 @@ from contextlib import contextmanager, suppress
 from decentral.clock.wall_clock import TRUSTWORTHY, assess_fidelity
 from decentral.errors import DataError, PreflightError, format_ranges, join_with_and
 from decentral.files.atomic_write import write_atomically
+from decentral.files.run_records import JobHost
 from decentral.launch import protocol
 from decentral.launch.executors.agent_connection import AgentConnection
 from decentral.launch.executors.job_checkpoints import JobCheckpoints
@@ -101,6 +103,7 @@ class JobLoop:
         self._expected_data: dict[str, DataSummary] = {}
         """The launcher's data, for each host that may have other files or variables than the launcher."""
         self._forked = False
+        self._ran_on: list[JobHost] = []
         self._active_hosts: set[str] = set()
         self._endpoints: dict[int, Endpoint] = {}
         self._stop_deadline_s = math.inf
@@ -258,6 +261,7 @@ class JobLoop:
             devices={host: ", ".join(message.devices) for host, message in self._loaded.items()},
             training={host: message.setup for host, message in self._loaded.items() if message.setup},
             restartable=supervisor.restartable,
+            ran_on=self._ran_on,
         )
 
     @contextmanager
@@ -312,7 +316,12 @@ class JobLoop:
         nominal_ns = self._loaded[self._placement.host_of[self._timekeeper]].nominal_ns
         if self.job.resumed is not None:
             nominal_ns = self.job.resumed.nominal_ns
+        trial_hash = hashlib.blake2b(repr(trial).encode(), digest_size=8).hexdigest()
         for host, connection in self._connections.items():
+            cpu = connection.facts["cpu"]
+            self._ran_on.append(
+                {"host": host, "cpu": cpu, "trial": trial_hash, "digest": fingerprints[host].digest}
+            )
             self._active_hosts.add(host)
             self._display.update_host(host, "starting", len(self._workers_on(host)))
             if self._loaded[host].separate_folder:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from decentral.files.run_records import (
+    JobEntry,
     ManifestRecord,
     SessionEntry,
+    list_jobs_with_hosts,
 )
 
 
@@ -29,6 +32,42 @@ def list_setup_differences(original: ManifestRecord, repetition: ManifestRecord)
         for warning in dict.fromkeys(text for text in warnings if text.startswith("module ")):
             yield f"when the {side} was resumed: {warning}"
     yield from (repetition.get("repeats") or {}).get("warnings", ())
+
+
+def explain_moved_jobs(original: ManifestRecord, repetition: ManifestRecord) -> dict[str, str]:
+    """Return how the hosts can have changed the results of a job, by job name, such as ``EL seed 1``."""
+    old_jobs, new_jobs = (
+        {f"{job['arm']} seed {job['seed']}": job for job in list_jobs_with_hosts(manifest)}
+        for manifest in (original, repetition)
+    )
+    pairs = list_rounding_pairs(original) + list_rounding_pairs(repetition)
+    hosts = [host for job in (*old_jobs.values(), *new_jobs.values()) for host in job["ran_on"]]
+    trials = {(host["host"], host["cpu"], host["trial"], host["digest"]) for host in hosts if "trial" in host}
+    has_same_trials = is_same_version(original, repetition)
+    # If a trial gives two results on one host, as with unseeded code, it says nothing about rounding.
+    is_repeatable = not has_same_trials or len(trials) == len({trial[:-1] for trial in trials})
+
+    def explain(old: JobEntry, new: JobEntry) -> str | None:
+        before, now = ({(host["host"], host["cpu"]) for host in job["ran_on"]} for job in (old, new))
+        if before == now and (len(now) == 1 or old.get("placement") == new.get("placement")):
+            return None
+        digests = {host.get("digest") for host in (*old["ran_on"], *new["ran_on"])}
+        if has_same_trials and None not in digests:
+            rounds_differently = len(digests) > 1
+        else:  # Hosts count as equal if they differ from the same reference hosts.
+            references = {frozenset(one for one, other in pairs if other == name) for name, _ in before | now}
+            rounds_differently = len(references) > 1
+        if rounds_differently and is_repeatable:
+            return "moved between hosts that round differently"
+        return "ran on other processors" if len({cpu for _, cpu in before | now}) > 1 else None
+
+    shared = old_jobs.keys() & new_jobs.keys()
+    return {name: cause for name in shared if (cause := explain(old_jobs[name], new_jobs[name]))}
+
+
+def list_rounding_pairs(manifest: ManifestRecord) -> list[tuple[str, str]]:
+    """Return the pairs of hosts that a run has found to round differently, with the reference host first."""
+    return re.findall(r"^hosts (.+) and (.+) round differently", "\n".join(manifest.get("notes", ())), re.M)
 
 
 def _list_sessions(manifest: ManifestRecord) -> list[SessionEntry]:

@@ -248,8 +248,8 @@ def test_resume_runs_a_damaged_tuning_job_again(tmp_path: Path) -> None:
         ({"identity": "a-b"}, "another version"),
         (0, "different code"),
         (1, "different settings"),
-        (2, "processor"),
-        (3, "packages"),
+        ({"ran_on": [{"host": "localhost", "cpu": "Abacus"}]}, "not among the hosts: Abacus"),
+        (2, "packages"),
     ],
 )
 @pytest.mark.slow_repeats

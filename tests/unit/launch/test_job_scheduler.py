@@ -308,3 +308,17 @@ def test_the_manifest_is_written_before_a_job_starts_only_if_the_start_blocks(
 def test_the_run_names_the_jobs_whose_timing_is_unreliable(run: ScriptedRun) -> None:
     result = run.schedule(DONE, replace(DONE, distrust=("late", "busy")))
     assert result.distrust == ("test seed 2: late; busy",)
+
+
+@pytest.mark.parametrize(("has_checkpoint", "expected"), [(True, ["a", "b"]), (False, ["b"])])
+def test_the_hosts_before_a_restart_count_only_if_their_work_is_kept(
+    run: ScriptedRun, has_checkpoint: bool, expected: list[str]
+) -> None:
+    if has_checkpoint:
+        store_checkpoint(run.jobs[0].folder, 1)
+    run.schedule(
+        replace(KILLED, placement={"a": "0-1"}, ran_on=[{"host": "a", "cpu": "Epyc"}]),
+        replace(DONE, placement={"b": "0-1"}, ran_on=[{"host": "b", "cpu": "Xeon"}]),
+    )
+    job = run.manifest.job_ended.call_args_list[0].args[0]
+    assert [host["host"] for host in job.ran_on] == expected

@@ -19,6 +19,8 @@ from decentral.launch.run_folder.manifest import Job
 from tests.support.fake_jobs import LOG_LINE, make_job, store_checkpoint
 from tests.support.harness import SilentDisplay
 
+HOST = {"host": "a", "cpu": "Epyc"}
+
 
 @pytest.fixture
 def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Job:
@@ -107,8 +109,9 @@ def test_a_longer_job_continues_from_a_copy_of_the_last_extendable_checkpoint(
     earlier = JobFolder(run / "earlier")
     store_checkpoint(earlier, 1, **fields)
     store_checkpoint(earlier, 2)
-    entries = [{"folder": "earlier", "identity": earlier_identity}]
+    entries = [{"folder": "earlier", "identity": earlier_identity, "ran_on": [HOST]}]
     longer = _continue_job(run, entries, False, SilentDisplay(), job)
     assert (longer.resumed and longer.resumed.rounds) == rounds
     assert (longer.identity is not None) == is_reusable
+    assert [*longer.ran_on] == ([HOST] if rounds else [])
     assert list_checkpoint_numbers(earlier) == [1, 2]

@@ -1,6 +1,6 @@
 """Which earlier jobs a run reuses, and which limits make a run longer.
 
-An identity consists of the hashes of the code, the settings, the machines and the packages.
+An identity consists of the hashes of the code, the settings and the packages.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from tests.support.fake_jobs import make_job, store_checkpoint
 from tests.support.harness import SilentDisplay
 
 HOSTS = {"a": {"cpu": "Epyc"}}
-IDENTITY = "code-settings-machines-packages"
+EPYC = {"host": "a", "cpu": "Epyc"}
+XEON = {"host": "b", "cpu": "Xeon"}
+IDENTITY = "code-settings-packages"
 
 
 @pytest.fixture(autouse=True)
@@ -32,7 +34,7 @@ def skip_slow_checks(monkeypatch):
 
 @pytest.fixture
 def job(tmp_path):
-    return replace(make_job(tmp_path / "new"), identity=IDENTITY)
+    return replace(make_job(tmp_path / "new"), identity=IDENTITY, available_hosts=[EPYC])
 
 
 def identify(job, hosts=HOSTS):
@@ -57,23 +59,23 @@ def test_identity_changes_only_with_what_can_change_the_results(job, tmp_path, m
     identity = identify(job)
     run = {"liveness_timeout_s": 9.0, "on_node_failure": "continue", "failure_deadline_s": 2.0}
     assert identify(make_job(tmp_path, name="other", checkpoint={"every": 2}, run=run)) == identity
-    assert identify(job, {"b": {"cpu": "Epyc"}, "c": {"cpu": "Epyc"}}) == identity
+    assert identify(job, {"b": {"cpu": "Epyc"}, "c": {"cpu": "Xeon"}}) == identity
     stopping = replace(job.spec, world=replace(job.spec.world, stop_target=0.5))
     others = [
         identify(make_job(tmp_path, seed=2)),
         identify(make_job(tmp_path, run={"max_rounds": 6})),
         identify(replace(job, spec=stopping)),
-        identify(job, {**HOSTS, "b": {"cpu": "Xeon"}}),
     ]
     monkeypatch.setattr(reuse, "software_versions", lambda: "2.0")
     assert identity not in [*others, identify(job)]
 
 
 @pytest.mark.parametrize(("device", "matters"), [("cpu", False), ("auto", True)])
-def test_host_and_number_of_batched_models_matter_only_on_a_gpu(job, device, matters):
+def test_host_and_number_of_batched_models_matter_only_on_a_gpu(job, tmp_path, device, matters):
     job = with_training(job, device=device)
     identity = identify(job)
-    assert (identify(job, {"b": HOSTS["a"]}) != identity) is matters
+    write_run(tmp_path, "run", ran_on=[{"host": "b", "cpu": "Epyc"}])
+    assert bool(try_to_reuse(job, tmp_path)[0]) is matters
     assert (identify(with_training(job, together=3)) != identity) is matters
     assert len(list(warn_about_part([job], []))) == matters
 
@@ -99,7 +101,8 @@ def write_run(out, name, experiment="study", **fields):
     """Write a run with one job, whose log holds the name of the run."""
     (out / name / "job" / "checkpoints").mkdir(parents=True)
     (out / name / "job" / "log").write_text(name)
-    entry = {"arm": "test", "seed": 1, "folder": "job", "state": "done", "identity": IDENTITY, **fields}
+    entry = {"arm": "test", "seed": 1, "folder": "job", "state": "done", "identity": IDENTITY}
+    entry |= {"ran_on": [EPYC], **fields}
     (out / name / "manifest.json").write_text(json.dumps({"name": experiment, "jobs": [entry]}))
 
 
@@ -129,11 +132,13 @@ def test_newest_intact_job_is_reused_without_its_checkpoints(job, tmp_path):
         ({"late_files": 1}, "the files that the job has read is incomplete"),
         ({"damage": "a log is cut off"}, "is damaged: a log is cut off"),
         ({"identity": None}, "its code changed while it ran"),
-        ({"identity": "code-settings-machines"}, "by another version of decentral"),
-        ({"identity": "x-settings-machines-packages", "arm": "renamed"}, "made with different code"),
-        ({"identity": "code-x-machines-packages"}, "made with different settings or data"),
-        ({"identity": "code-settings-x-packages"}, "(with a GPU: on another host)"),
-        ({"identity": "code-settings-machines-x"}, "or on another operating system"),
+        ({"identity": "code-settings-processors-packages"}, "by another version of decentral"),
+        ({"identity": "x-settings-packages", "arm": "renamed"}, "made with different code"),
+        ({"identity": "code-x-packages"}, "made with different settings or data"),
+        ({"ran_on": [XEON]}, "a processor that is not among the hosts: Xeon"),
+        ({"ran_on": [EPYC, XEON]}, "a processor that is not among the hosts: Xeon"),
+        ({"ran_on": []}, "has not recorded its processors"),
+        ({"identity": "code-settings-x"}, "or on another operating system"),
     ],
 )
 def test_job_that_runs_again_says_why(job, tmp_path, fields, reason):
@@ -145,8 +150,18 @@ def test_job_that_runs_again_says_why(job, tmp_path, fields, reason):
     assert not job.folder.path.exists()
 
 
+@pytest.mark.parametrize("ran_on", [[EPYC], [XEON], [EPYC, XEON], [{"host": "gone", "cpu": "Epyc"}]])
+def test_job_is_reused_if_its_processors_are_among_the_hosts(job, tmp_path, ran_on):
+    write_run(tmp_path, "run-1", ran_on=ran_on)
+    write_run(tmp_path, "run-2", ran_on=[{"host": "a", "cpu": "Opteron"}])
+    job = replace(job, available_hosts=[EPYC, XEON, {"host": "c", "cpu": "Core"}])
+    remaining, (note,) = try_to_reuse(job, tmp_path)
+    assert remaining == []
+    assert "reused from run-1" in note
+
+
 def test_job_is_not_compared_with_other_experiments_seeds_or_tuning_jobs(job, tmp_path):
-    other = "code-x-machines-packages"
+    other = "code-x-packages"
     write_run(tmp_path, "run-1", experiment="another", identity=other)
     write_run(tmp_path, "run-2", seed=2, identity=other)
     write_run(tmp_path, f"run-3/{TUNING}", identity=other)
@@ -176,10 +191,9 @@ def test_new_limit_must_shorten_no_arm_and_lengthen_one(earlier, limit, sweep, p
 @pytest.mark.parametrize(
     ("earlier", "identity"),
     [
-        ("code-x-machines-packages", IDENTITY),
-        ("x-x-machines-packages", None),
-        ("code-x-x-packages", None),
-        ("code-x-machines-x", None),
+        ("code-x-packages", IDENTITY),
+        ("x-x-packages", None),
+        ("code-x-x", None),
         (None, None),
     ],
 )
@@ -188,8 +202,9 @@ def test_continued_job_can_be_reused_only_if_it_began_with_the_same_software(
 ):
     monkeypatch.setattr(extend, "prepare_resume", lambda job, identity, _: replace(job, identity=identity))
     store_checkpoint(JobFolder(tmp_path / "old"), 1, extendable=True)
-    entries = [{}, {"folder": "old", "identity": earlier}]
-    assert extend._continue_job(tmp_path, entries, True, SilentDisplay(), job).identity == identity
+    entries = [{}, {"folder": "old", "identity": earlier, "ran_on": [XEON]}]
+    longer = extend._continue_job(tmp_path, entries, True, SilentDisplay(), job)
+    assert (longer.identity, longer.ran_on) == (identity, [XEON])
 
 
 @pytest.mark.parametrize("has_new_time_limit", [False, True])
@@ -199,5 +214,7 @@ def test_job_with_a_timeline_continues_only_under_the_same_time_limit(
     monkeypatch.setattr(extend, "prepare_resume", Mock())
     job = make_job(tmp_path / "new", timeline=[{"nodes": [1], "compute_factor": 2.0}])
     store_checkpoint(JobFolder(tmp_path / "old"), 1, extendable=True)
-    extend._continue_job(tmp_path, [{}, {"folder": "old"}], has_new_time_limit, SilentDisplay(), job)
+    extend._continue_job(
+        tmp_path, [{}, {"folder": "old", "ran_on": []}], has_new_time_limit, SilentDisplay(), job
+    )
     assert extend.prepare_resume.called is not has_new_time_limit

@@ -49,6 +49,7 @@ class RunningJob:
         self._clock = clock
         self.agent = Mock(remote=False, lost=False, ended=False, is_silent=False)
         self.agent.name = "a"
+        self.agent.facts = {"cpu": "Epyc"}
         placement = Placement(2, dict.fromkeys(range(4), "a"), {"a": 1})
         options: dict[str, Any] = {"display": Mock(), "consistency": HostConsistency(), "inline": inline}
         self.loop = JobLoop(1, job, {"a": self.agent}, placement, **options)

@@ -26,6 +26,7 @@ class UnresponsiveAgent:
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.facts = {"cpu": "Epyc"}
 
     def write(self, message: ToAgent, job: int) -> None:
         pass

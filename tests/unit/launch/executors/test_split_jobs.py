@@ -41,6 +41,7 @@ class SplitJob:
         for name in "ab":
             self.agents[name] = Mock(remote=name == "a", lost=False, ended=False, is_silent=False)
             self.agents[name].name = name
+            self.agents[name].facts = {"cpu": f"CPU of {name}"}
         placement = Placement(3, HOST_OF, {"a": 2, "b": None})
         job = Job(compose_spec(), JobFolder(folder))
         self.display = Mock(host_differences=[])
@@ -202,6 +203,15 @@ def test_a_note_about_rounding_is_shown_and_kept_for_the_manifest(job):
     (note,) = job.display.host_differences
     assert note.startswith("hosts a and b round differently")
     job.display.note.assert_called_once_with(note)
+
+
+def test_the_outcome_lists_the_hosts_only_once_they_have_started_the_job(job):
+    job.receive("a", protocol.JobLoaded(1, FINGERPRINT, ["cpu"]))
+    assert job.loop.finish().ran_on == []
+    job.receive("b", protocol.JobLoaded(1, FINGERPRINT._replace(digest="other"), ["cpu"]))
+    job.loop.lose_agent(job.agents["a"], "is off")
+    hosts = [(host["host"], host["cpu"], host["digest"]) for host in job.loop.finish().ran_on]
+    assert hosts == [("a", "CPU of a", "model"), ("b", "CPU of b", "other")]
 
 
 def test_hosts_of_different_jobs_are_compared_by_task_but_not_by_partition():
