@@ -35,6 +35,7 @@ class JobEntry(TypedDict, total=False):
     compiled: bool
     training: Mapping[str, Mapping[str, Any]]
     placement: Mapping[str, str] | None
+    helper_host: str | None
     ran_on: Sequence[JobHost]  # unlike ``placement``, this includes the hosts before a restart or resume
     devices: Mapping[str, str] | None
     data_fingerprint: str | None

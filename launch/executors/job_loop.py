@@ -262,6 +262,7 @@ class JobLoop:
             training={host: message.setup for host, message in self._loaded.items() if message.setup},
             restartable=supervisor.restartable,
             ran_on=self._ran_on,
+            helper_host=self._placement.host_of[self._timekeeper],
         )
 
     @contextmanager

@@ -97,7 +97,8 @@ def parse_options():
     add("--trainers", action="store_true", help="train in the trainers instead of the nodes' processes")
     add("--full-payloads", action="store_true", help="really send 360 kB per model")
     add("--link-mbps", type=float, help="limit the link of each host")
-    add("--slow-host", type=int, help="the number of a host whose cores are half as fast")
+    add("--slow-host", type=int, help="the number of a host whose cores are slower")
+    add("--slowdown", type=float, default=2.0, help="of that host")
     add("--counted", action="store_true", help="simulate the wall clock of one job on one host; exact")
     add("--delay-ms", type=float, default=0.0, help="with --counted: one-way delay between processes")
     add("--checkout", type=Path, default=ROOT, help="the code to measure")
@@ -132,6 +133,7 @@ def write_experiment(folder, options):
         "in_node": not options.trainers,
         "counted": options.counted,
         "slow_host": f"h{options.slow_host}" if options.slow_host else "",
+        "slowdown": options.slowdown,
         "delay_s": options.delay_ms / 1000 * options.stretch,
     }
     limit = f"time_limit_s = {options.rounds * ROUND_S - 1e-6:.6f}"
@@ -226,7 +228,7 @@ def main():
                 json.loads(lab.exec(i, "ip", "-s", "-j", "link", "show", "eth0").stdout) for i in lab.hosts
             ]
             result["sent_mb"] = [round(link[0]["stats64"]["tx"]["bytes"] / 1e6) for link in links]
-        result |= {"command_s": round(time.monotonic() - start_s), "load": round(os.getloadavg()[0], 1)}
+        result |= {"command_s": round(time.monotonic() - start_s, 1), "load": round(os.getloadavg()[0], 1)}
         print(json.dumps(result))
 
 

@@ -1,0 +1,32 @@
+"""Measure how a further, slower host changes the time of a whole command, for one job and for five.
+
+The cores are imitated. The script needs root and openssh. Unknown arguments go to ``tests.bench.many_cores``.
+"""
+
+import argparse
+
+from tests.bench.host_curve import measure
+
+JOBS = {1: ["--arms", "el", "--rounds", 8], 5: ["--rounds", 2]}
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--hosts", type=int, default=3, help="the number of fast hosts")
+    parser.add_argument("--cores", type=int, default=2, help="of each host")
+    parser.add_argument("--nodes", type=int, default=24)
+    parser.add_argument("--slowdowns", type=float, nargs="+", default=[1.5, 3, 10])
+    options, others = parser.parse_known_args()
+    print("jobs  slowdown  seconds  ratio")
+    for count, length in JOBS.items():
+        shared = [*length, "--equal-rounds", "--trainers", "--nodes", options.nodes, *others]
+        shared += ["--cores", *[options.cores] * options.hosts]
+        before_s = measure(*shared)["command_s"]
+        for slowdown in options.slowdowns:
+            slow_host = [options.cores, "--slow-host", options.hosts + 1, "--slowdown", slowdown]
+            after_s = measure(*shared, *slow_host)["command_s"]
+            print(f"{count:4}  {slowdown:8}  {after_s:7.1f}  {after_s / before_s:5.2f}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
