@@ -31,6 +31,9 @@ _FURTHER_TRIALS = 2
 """How often a host that seems slow is timed again. Its best result counts."""
 _CLEARLY_SLOW = 0.2
 """A host with a lower relative speed is not timed again if its steps are long, because the run would wait."""
+_SMALL_DELAY = 0.08
+_LARGE_PART = 1 / 3
+"""The two limits of ``divide_nodes``, as fractions of a job's time and of its nodes."""
 _NEGLIGIBLE_S = 2.0
 """The speeds are ignored if the slowest host alone would need less than this time for all training."""
 
@@ -110,8 +113,8 @@ def divide_nodes(
 ) -> dict[str, float]:
     """Return the ``node_share`` of each slow host.
 
-    Each node goes to the host that would finish a round first. A slow host is judged by its busiest core,
-    and the fast hosts by their average core. A slow host thus gets a node only if that cannot delay a round.
+    If nodes wait for each other, every slow step delays the job. Slow hosts therefore get nodes only if that
+    delay is small, or if they can take a large part of the work.
 
     Args:
         nodes: the nodes of a job.
@@ -120,8 +123,34 @@ def divide_nodes(
         core_speeds: the relative speed of a core on each slow host.
     """
     fast_cores = sum(count for name, count in cores.items() if name not in core_speeds)
+    used = {name: core_speeds[name] for name in cores if name in core_speeds}
+
+    def is_worth_using(speed: float) -> bool:
+        fraction = sum(counts[name] for name in used if used[name] == speed) / nodes
+        return fraction >= _LARGE_PART or fraction * (1 / speed - 1) <= _SMALL_DELAY
+
+    while True:
+        counts = _count_slow_nodes(nodes, parallel_jobs, fast_cores, cores, used)
+        if not (useless := [speed for speed in used.values() if not is_worth_using(speed)]):
+            break
+        used = {name: speed for name, speed in used.items() if speed != min(useless)}
+    fast_nodes_per_core = (nodes - sum(counts.values())) / fast_cores
+    return {name: counts.get(name, 0) / cores[name] / fast_nodes_per_core for name in core_speeds}
+
+
+def _count_slow_nodes(
+    nodes: int,
+    parallel_jobs: float,
+    fast_cores: float,
+    cores: Mapping[str, float],
+    core_speeds: Mapping[str, float],
+) -> dict[str, int]:
+    """Give each node to the host that would finish a round first, and return the counts of the slow hosts.
+
+    A slow host is judged by its busiest core, and the fast hosts by their average core.
+    """
     fast_nodes = 0
-    counts = {name: 0 for name in cores if name in core_speeds}
+    counts = dict.fromkeys(core_speeds, 0)
 
     def estimate_round(name: str) -> tuple[float, float]:
         nodes_per_core = parallel_jobs * (counts[name] + 1) / cores[name]
@@ -133,7 +162,7 @@ def divide_nodes(
             counts[name] += 1
         else:
             fast_nodes += 1
-    return {name: count / cores[name] * fast_cores / fast_nodes for name, count in counts.items()}
+    return counts
 
 
 def _has_room(jobs: Sequence[JobSpec], hosts: Hosts, facts: _Facts) -> bool:

@@ -40,8 +40,9 @@ def test_a_large_host_leaves_jobs_for_the_others(fleet: Fleet) -> None:
 
 
 def test_a_host_without_free_memory_gets_no_second_job(fleet: Fleet) -> None:
-    fleet.start(Host(name="a", cores=64), Host(name="b", cores=1), whole_jobs="ab")
+    fleet.start(Host(name="a", cores=64), Host(name="b", cores=1))
     fleet.agents["a"].facts["memory_available"] = 0
+    fleet.executor.use_one_host_per_job(["a", "b"])
     assert [fleet.start_job() for _ in range(2)] == [["a"], ["b"]]
 
 
@@ -72,8 +73,9 @@ def test_each_host_learns_its_limits(fleet: Fleet) -> None:
 
 def test_the_largest_arm_and_the_free_memory_limit_the_jobs_of_a_host(fleet: Fleet) -> None:
     """A core keeps 32 nodes busy, so four cores have room for two jobs of 64 nodes."""
-    fleet.start(Host(name="a", cores=4), Host(name="b", cores=4), whole_jobs="ab")
+    fleet.start(Host(name="a", cores=4), Host(name="b", cores=4))
     fleet.agents["b"].facts["memory_available"] = 0
+    fleet.executor.use_one_host_per_job(["a", "b"])
     jobs = [make_job(fleet.folder), make_job(fleet.folder, name="large", nodes=64)]
     assert fleet.executor.max_concurrent_jobs(jobs, cores=8) == 2 + 1
 

@@ -45,15 +45,23 @@ def test_a_slow_host_never_makes_the_round_of_split_jobs_longer(fast_hosts, core
         assert not any(each.helpers_on(slow) for each in placements)
 
 
-@pytest.mark.parametrize(("slowdown", "count"), [(1.5, 4), (3, 2), (10, "none")])
+@pytest.mark.parametrize(("slowdown", "count"), [(1.3, 4), (1.5, "none"), (3, "none"), (10, "none")])
 def test_a_slow_host_gets_fewer_nodes_and_is_named(slowdown, count):
-    """Six fast cores need 4 turns for 24 nodes. In less time, two slow cores manage 2, 1 or 0 turns."""
+    """Two slow cores manage two turns in time. At 1.5, their 4 nodes could delay a serial job by over 8 %."""
     jobs = make_jobs([100], nodes=24)
     hosts = make_hosts(4, 2)
     facts = add_speeds(jobs, hosts, {}, GivenMeasurements(hosts, slowdowns={"h2": slowdown}))
     [line] = describe_slow_hosts(jobs, hosts, facts, split=True)
     assert line.startswith(f"host h2 trains {slowdown:.1f} times slower than the fastest host, ")
     assert line.endswith(f"so it gets {count} of the 24 nodes")
+
+
+@pytest.mark.parametrize("slowdown", [1.5, 3, 10])
+@pytest.mark.parametrize("fast_hosts", [2, 3, 9])
+def test_a_slow_host_hardly_delays_nodes_that_train_one_after_another(fast_hosts, slowdown):
+    measurements = GivenMeasurements(make_hosts(fast_hosts + 1, 2), slowdowns={"h1": slowdown})
+    slow_nodes = count_nodes(place(make_jobs([100], nodes=60), measurements))["h1"]
+    assert 60 - slow_nodes + slow_nodes * slowdown <= 1.08 * 60
 
 
 def test_one_new_machine_does_not_push_the_old_ones_out():
