@@ -42,6 +42,8 @@ class FedAvg(ServerLink):
 
     synchronous: ClassVar[bool] = True
     volume: ClassVar[None] = None
+    handles_statistics: ClassVar[bool] = False
+    """Whether a custom ``update_server`` also sets the running statistics. If not, they are averaged."""
 
     local_steps: int
     weights: Literal["samples", "equal"] = "samples"
@@ -151,7 +153,8 @@ class FedAvg(ServerLink):
     def _end_round(self, server: Node, received: list[Message], kept: SimpleNamespace) -> None:
         if received:
             self.update_server(server, received, kept)
-            if self._keeps_loops and type(self).update_server is not FedAvg.update_server:
+            has_own_update = self._keeps_loops and type(self).update_server is not FedAvg.update_server
+            if has_own_update and not self.handles_statistics:
                 server.average_statistics(self._choose_mixer(received), received)
         else:  # The model stays the same, and counts as the result of this round.
             server.update(adopt, [], server.fragments())

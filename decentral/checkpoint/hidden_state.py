@@ -49,6 +49,7 @@ from decentral.checkpoint.bytecode import is_in_loop, read_loop, read_references
 from decentral.installed import is_installed
 from decentral.messages import Message
 from decentral.node.local_steps import Batch
+from decentral.training.interfaces import FinalModel
 
 UNUSUAL_LOOP = "a loop that is not a single plain `for t in node.rounds()`"
 _GLOBAL_RANDOM = "the global random number generator"
@@ -117,6 +118,8 @@ class HiddenStateWatch:
         self._kept_names: set[str] = set()
         self._packages: set[str] = set()
         self._first: tuple[_Tokens, _Tokens] | None = None
+        self.has_saved_vector = False
+        """Whether ``start`` has come across a result of ``run.models``."""
 
     def start(self, frames: Sequence[FrameType]) -> None:
         """Record the state before the first round. On a resumed node, call this before the restore."""
@@ -131,6 +134,7 @@ class HiddenStateWatch:
             self._kept_names = set(vars(self._kept))
             inspector = self._create_inspector()
             self._first = (inspector.read_roots(self._roots()), inspector.read_frames(frames))
+            self.has_saved_vector = inspector.has_saved_vector
         except Exception:  # The user's objects may raise anything.
             self._first = None
 
@@ -203,6 +207,7 @@ class _Inspector:
         self.seen: dict[int, tuple[object, object]] = {id(each): (id(each), each) for each in saved}
         """Maps the ID of each visited object to the token for further visits, and to the object itself."""
         self.arrays = [each for each in saved if isinstance(each, np.ndarray)]
+        self.has_saved_vector = False
         self._saved_ids = set(self.seen)
         self._packages = packages
         self._tokens: _Tokens = defaultdict(list)
@@ -305,6 +310,7 @@ class _Inspector:
             self._add(name, len(value), *value)
         elif isinstance(value, np.ndarray | np.generic):
             self._add_array(name, np.asarray(value))
+            self.has_saved_vector |= isinstance(value, FinalModel)
         elif isinstance(value, np.random.BitGenerator):
             self._add(name, value.state, getattr(value.seed_seq, "n_children_spawned", None))
         elif isinstance(value, np.random.RandomState):

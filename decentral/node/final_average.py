@@ -72,7 +72,7 @@ class FinalAverager:
         self._evaluator.evaluate_before(self._now())
         self.received = ()
         model.x[:] = np.concatenate([means[i] for i in range(n)])
-        model.note_average(model.x)
+        model.choice.replaced(keeps_training=True)
 
     def accept_part(self, message: Message) -> None:
         """Store a slice of a model that another node has sent for the averaging after the last round.

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, TypeAlias
+from collections.abc import Callable, Sequence
+from typing import TypeAlias
 
 import numpy as np
 
@@ -12,8 +12,8 @@ from decentral.buffers import Allocator, allocate_vector, copy_vector, get_pool,
 from decentral.fragments import Fragments, ResampledFragments, whole_model
 from decentral.messages import Message
 from decentral.mixing import Mixer, is_elementwise, mix_in_blocks
+from decentral.node.model_choice import ChoiceRules, ModelChoice
 from decentral.node.running_statistics import RunningStatistics
-from decentral.state import Stateful
 from decentral.training.interfaces import Learner, Shapes
 
 Rule: TypeAlias = Callable[[FloatArray, FloatArray], FloatArray]
@@ -21,17 +21,14 @@ Rule: TypeAlias = Callable[[FloatArray, FloatArray], FloatArray]
 
 The function changes the node's model ``x`` in place, and returns the model to send back.
 """
-_OPTIONAL_STATE = {"after_training": None, "predictor": None, "is_chosen": False}
 
 
-class LiveModel(Stateful):
+class LiveModel:
     """A node's parameter vector, which other nodes can average with even while it is being trained.
 
     The learner trains the vector in place. If another node asks to average during training, the averaging
     uses a copy of the model from before the training. When the training ends, the training's update is added
     to that copy. If no node has asked, the trained vector is used as it is, which avoids rounding errors.
-
-    This class also keeps the model as it was after its latest averaging, which ``Evaluator`` evaluates.
 
     Args:
         node: The ID of the node that owns the model.
@@ -40,29 +37,14 @@ class LiveModel(Stateful):
         statistics: The names and shapes of the running statistics among these entries.
         allocate: Provides the memory for the payloads of messages.
         copies_messages: Whether the algorithm may write to messages, so that it must get copies.
+        rules: The settings that affect which version of the model is evaluated.
 
     Attributes:
         whole: The learner's full vector, including the entries that are not exchanged.
         x: A view of the exchanged entries, shape (d,).
         fragment_map: How the model is split into fragments. All messages to this node must use this split.
-        averaged: A copy of ``whole`` after the latest averaging, or None before the first averaging.
-            Its values never change, so the observer and checkpoints need no copy of their own.
-        averagings: The number of averagings so far.
-        trained: Whether the model has been trained since the latest averaging.
-        after_training: With ``evaluate.after = "training"``, the latest finished round with local training,
-            and a copy of ``whole`` after that training. Otherwise None.
-        after_latest_step: Such a copy from the current round, which becomes ``after_training`` at its end.
-        copies_after_training: Whether to make these copies.
-        awaits_update: Whether the node has computed gradients or an update, but has not applied them yet.
-        predictor: The pickled call from ``Node.predict_with``, or None if the model itself predicts.
-        is_chosen: Whether the algorithm chooses the evaluated model with that call.
+        choice: Says which version of the model is evaluated.
     """
-
-    NOT_SAVED: ClassVar[str] = (
-        "whole x statistics fragment_map _before _node _live _start _snapshot _messages _allocate _pool "
-        "averaged after_training after_latest_step copies_after_training awaits_update copies_messages "
-        "predictor _predictor_before is_chosen"
-    )
 
     def __init__(
         self,
@@ -73,6 +55,7 @@ class LiveModel(Stateful):
         allocate: Allocator = allocate_vector,
         *,
         copies_messages: bool = False,
+        rules: ChoiceRules = ChoiceRules(),  # noqa: B008 - a tuple is immutable
     ) -> None:
         self.copies_messages = copies_messages
         self._allocate = allocate
@@ -81,31 +64,14 @@ class LiveModel(Stateful):
         self.whole: FloatArray = learner.x
         self.x: FloatArray = learner.x[:d]
         self.fragment_map: Fragments | ResampledFragments = whole_model(d)
-        self.averaged: FloatArray | None = None
-        self.averagings = 0
-        self.trained = False
-        self.after_training: tuple[int, FloatArray] | None = None
-        self.after_latest_step: FloatArray | None = None
-        self.copies_after_training = self.awaits_update = False
-        # The values of whole, averaged, trained and after_training at the start of the round.
-        self._before: tuple[FloatArray, FloatArray | None, bool, tuple[int, FloatArray] | None] | None = None
-        self.predictor: bytes | None = None
-        self._predictor_before: bytes | None = None
-        self.is_chosen = False
+        self.choice = ModelChoice(self.whole, d, rules, self.clear_cache)
+        self._before: FloatArray | None = None  # The values of whole at the start of the round.
         self._node = node
         self._live: FloatArray | None = None  # During training, the copy on which requests act.
         self._start: FloatArray | None = None  # The model before training, saved at the first request.
         # The cached model in fragment order, with its map.
         self._snapshot: tuple[Fragments | ResampledFragments, FloatArray] | None = None
         self._messages: dict[int, Message] = {}  # The cached messages, by fragment.
-
-    @property
-    def for_evaluation(self) -> FloatArray:
-        """The parameter vector to evaluate: the node's model as it was right after its latest averaging.
-
-        If the node has never averaged with other nodes, this is its current model.
-        """
-        return self.whole if self.averaged is None else self.averaged
 
     @property
     def for_requests(self) -> FloatArray:
@@ -127,7 +93,7 @@ class LiveModel(Stateful):
         """
         if self._live is None:
             answer = self._apply_rule(rule, self.x, received)
-            self.note_average(self.x)
+            self.choice.averaged_to(self.x)
             return answer
         if self._start is None:
             self._start = copy_vector(self._live)
@@ -146,27 +112,21 @@ class LiveModel(Stateful):
         model becomes that averaged copy plus the update from the training.
         """
         if self._live is not None and self._start is not None:
-            self.note_average(self._live)
+            self.choice.averaged_to(self._live)
             trained = self.statistics.copy(self.x)
             self.x -= self._start
             self.x += self._live
             self.statistics.clip_between(self.x, trained, self._live)
         self.statistics.note_training(self.x)
         self._live = self._start = None
-        self.trained = True
-        self.note_training()
+        self.choice.trained = True
+        self.choice.stepped()
         self.clear_cache()
-
-    def note_training(self) -> None:
-        """Record that local training has just changed the model."""
-        self.awaits_update = False
-        if self.copies_after_training and not self.is_chosen:
-            self.after_latest_step = copy_vector(self.whole)
 
     def aggregate(
         self, mix: Mixer, received: Sequence[Message], fragments: Fragments | ResampledFragments
     ) -> None:
-        """Set ``x = mix(x, received)``. The caller must then call ``note_average``."""
+        """Set ``x = mix(x, received)``. The caller must then tell ``choice``."""
         parts = fragments.parts(received)
         before = self.statistics.copy(self.x)
         if not is_elementwise(mix, parts):
@@ -174,7 +134,7 @@ class LiveModel(Stateful):
         elif fragments.keeps_order and not any(np.may_share_memory(part.values, self.x) for part in parts):
             mix_in_blocks(mix, self.x, parts, out=self.x)
         else:
-            self.averaged = None  # Its memory can hold the result.
+            self.choice.averaged = None  # Its memory can hold the result.
             mixed = allocate_vector(len(self.x))
             mix_in_blocks(mix, self.in_fragment_order(fragments), parts, out=mixed)
             fragments.scatter(mixed, self.x)
@@ -189,73 +149,44 @@ class LiveModel(Stateful):
         self.x[parameters] = kept
         self.statistics.was_repaired = False  # No repaired value remains.
 
-    def note_average(self, average: FloatArray) -> None:
-        """Record ``average``, shape (d,), as the result of the latest averaging."""
-        d = len(average)
-        self.averaged = None  # Free the old copy first.
-        self.averaged = allocate_vector(len(self.whole))
-        self.averaged[:d] = average
-        self.averaged[d:] = self.whole[d:]
-        self.averagings += 1
-        self.trained = False
-        self.clear_cache()
-
     def extract_update(self) -> FloatArray:
         """Finish training, undo its change to the model, and return that change, shape (d,)."""
         assert self._live is not None, "no training is in progress"
         self.statistics.note_training(self.x)
         update = allocate_vector(len(self.x))
         np.subtract(self.x, self._live if self._start is None else self._start, out=update)
-        if self.after_latest_step is None:  # The algorithm may never apply the update, as in DiLoCo.
-            self.note_training()
+        self.choice.computed_update()
         self.x[:] = self._live
         if self._start is not None:  # Requests were answered during the training.
-            self.note_average(self._live)
+            self.choice.averaged_to(self._live)
         self._live = self._start = None
-        self.trained = self.awaits_update = True
+        self.choice.trained = self.choice.awaits_update = True
         self.clear_cache()
         return update
 
     def save_whole(self) -> FloatArray:
-        """Return a copy of ``whole``, which the caller must not change. It is often ``averaged``."""
-        if self.averaged is not None and not self.trained and have_equal_bits(self.averaged, self.whole):
-            return self.averaged
+        """Return a copy of ``whole``, which the caller must not change. It is often the averaged model."""
+        averaged = self.choice.averaged
+        if averaged is not None and not self.choice.trained and have_equal_bits(averaged, self.whole):
+            return averaged
         return copy_vector(self.whole)
 
     def begin_round(self) -> None:
         """Save the model, so that ``undo_round`` can restore it if the time limit interrupts the round."""
-        self._before = None  # Free the old copy first.
-        self._before = self.save_whole(), self.averaged, self.trained, self.after_training
-        self._predictor_before = self.predictor
+        self._before = None  # Free the old copies first.
+        self.choice.begin_round()
+        self._before = self.save_whole()
 
     def would_undo_evaluated_model(self) -> bool:
-        """Return whether ``undo_round`` would change ``for_evaluation``."""
-        if self._before is None:
-            return False
-        if self.predictor is not self._predictor_before:
-            return True
-        whole, averaged, _, _ = self._before
-        return not have_equal_bits(self.for_evaluation, whole if averaged is None else averaged)
+        """Return whether ``undo_round`` would change the model after the latest averaging."""
+        return self._before is not None and self.choice.would_undo(self._before)
 
     def undo_round(self) -> None:
         """Restore the model that ``begin_round`` saved, if there is one."""
         if self._before is not None:
-            self.whole[:], self.averaged, self.trained, self.after_training = self._before
-            self.predictor = self._predictor_before
+            self.whole[:] = self._before
+            self.choice.undo_round()
             self.clear_cache()
-
-    def state(self) -> dict[str, Any]:
-        """Return the state for a checkpoint. The ``_OPTIONAL_STATE`` appears only if it is set."""
-        optional = {name: getattr(self, name) for name in _OPTIONAL_STATE if getattr(self, name)}
-        return super().state() | {"averaged": self.averaged} | optional
-
-    def restore(self, state: Mapping[str, Any]) -> None:
-        """Load the result of ``state``."""
-        required = dict(state)
-        for name, default in _OPTIONAL_STATE.items():
-            setattr(self, name, required.pop(name, default))
-        self.averaged = required.pop("averaged")
-        super().restore(required)
 
     def clear_cache(self) -> None:
         """Discard the cached fragments and messages, because the model has changed."""

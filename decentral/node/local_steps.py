@@ -24,7 +24,7 @@ from decentral.training.gradients import (
     count_steps,
     get_statistics,
 )
-from decentral.training.interfaces import Learner, Poll, TimeAware
+from decentral.training.interfaces import FinalModel, Learner, Poll, TimeAware
 from decentral.training.rng_state import derive_seed, step_seed
 
 if TYPE_CHECKING:
@@ -261,7 +261,7 @@ class LocalSteps:
                 self._model.whole[self._managed] += self._pending_change
             self._model.statistics.note_training(self._model.x)
             self._model.clear_cache()
-        self._model.awaits_update = True
+        self._model.choice.awaits_update = True
         self._node.age += len(self._pending)
         self._schedule_step += len(self._pending)
         self._learner_is_behind = self._settings.scheduled
@@ -403,8 +403,15 @@ class LocalSteps:
             )
 
 
+def note_saved_vector(node: Node, vector: object) -> None:
+    """Record for the trial before a run if ``vector`` was computed from a result of ``run.models``."""
+    if isinstance(vector, FinalModel):
+        node.training_calls.add("run.models")
+
+
 def check_vector(node: Node, method: str, at: ArrayLike) -> FloatArray:
     """Check the argument ``at`` of ``node.<method>``, and return it as a float32 copy."""
+    note_saved_vector(node, at)
     vector = None if isinstance(at, Message) else np.asarray(at)
     if (
         vector is None

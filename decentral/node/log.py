@@ -148,6 +148,7 @@ class NodeLog:
         is_constant: bool = False,
         postpone: bool = False,
         predictor: bytes | None = None,
+        chosen: FloatArray | None = None,
     ) -> None:
         """Evaluate the node's model and log its metrics, while the node's clock is paused.
 
@@ -164,6 +165,7 @@ class NodeLog:
             postpone: Whether to compute the metrics in the next call of ``flush``. The observer still gets
                 the model at once, because a resumed node must send everything in the recorded order.
             predictor: The call from ``Node.predict_with``, if the model does not predict by itself.
+            chosen: The model that this call gets instead of ``x``. It must never change.
         """
         if self._evaluation is None:
             return
@@ -184,7 +186,8 @@ class NodeLog:
             if predictor is not None:
                 evaluate = partial(evaluate, predictor=predictor)
                 fields["own_evaluation"] = True
-            line = partial(self._log_evaluation, evaluate, snapshot, trained_model, position, fields)
+            evaluated = snapshot if chosen is None else snapshot._replace(values=chosen)
+            line = partial(self._log_evaluation, evaluate, evaluated, trained_model, position, fields)
             self._postponed.append(line)
             if not postpone:
                 self.flush()

@@ -44,12 +44,13 @@ _SAVED = {
 The keys are part of the checkpoint format and must not change (tests/released/checkpoint_keys.toml).
 """
 _SAVED_IF_SET = {
-    "_unused_messages": ("evaluator.has_unused_messages", False),
+    "_unused_messages": ("model.choice.has_unused_messages", False),
     "_unused_count": ("round_log.unused_count", 0),
     "_unused_round_sum": ("round_log.unused_round_sum", 0),
-    "_idle_rounds": ("evaluator.idle_rounds", 0),
+    "_idle_rounds": ("model.choice.idle_rounds", 0),
     "_received_bytes": ("round_log.received_bytes", 0),
     "_repaired_variances": ("model.statistics.was_repaired", False),
+    "_read_statistics": ("model.statistics.is_read_by_server", False),
     # A resumed node must repeat its requests to the timekeeper exactly, so it keeps the checkpoint's rule.
     "_sends_any_time": ("sends_any_time", False),
 }
@@ -92,7 +93,7 @@ class NodeState:
             **{key: value for key, value in optional if value},
             **self.steps.state(),
             "x": self.model.save_whole(),
-            "model": self.model.state(),
+            "model": self.model.choice.state(),
             "learner": self.learner.state(),
             "kept": snapshot(vars(self.kept), self.model.copies_messages),
             "inqueue": self.node.inqueue.state(),
@@ -117,11 +118,13 @@ class NodeState:
         kept.update(snapshot(saved, copies_messages=True) if self.model.copies_messages else saved)
         for key, path in _SAVED.items():
             _set_attribute(self, path, state[key])
+        is_read_before_loop = self.model.statistics.is_read_by_server  # Older checkpoints lack the key.
         for key, (path, default) in _SAVED_IF_SET.items():
             _set_attribute(self, path, state.get(key, default))
+        self.model.statistics.is_read_by_server |= is_read_before_loop
         self.communicator.set_tentative_lookahead(self.sends_any_time)
         self.node.whole[:] = state["x"]
-        self.model.restore(state["model"])
+        self.model.choice.restore(state["model"])
         self.model.clear_cache()
         try:
             self.learner.restore(state["learner"])

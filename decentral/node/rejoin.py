@@ -131,12 +131,14 @@ class Rejoiner:
             self._clock.idle_until(end_ns)
             return
         self._evaluator.stop_privacy_attacks()
-        averagings = self._model.averagings
+        averagings = self._model.choice.averagings
         with self._evaluator.hide_averagings(until_ns=self._limit_ns):
             self._clock.idle_until(end_ns)
-        has_new_model = self._model.averagings != averagings or self._model.would_undo_evaluated_model()
+        has_new_model = (
+            self._model.choice.averagings != averagings or self._model.would_undo_evaluated_model()
+        )
         has_new_model |= self._evaluator.awaits_first_averaging()
-        if has_new_model and self._model.after_training is None and self._requests.rule is None:
+        if has_new_model and self._model.choice.after_training is None and self._requests.rule is None:
             # Such a node gets its final evaluation when it stops, and the curves continue with that model.
             self._clock.idle_until(self._limit_ns)
 
@@ -150,7 +152,7 @@ class Rejoiner:
         node.traffic.aggregated += 1
         self._needs_model = False
         self._model.x[:], node.age = message.values, message.age
-        self._model.note_average(self._model.x)
+        self._model.choice.averaged_to(self._model.x)
 
     def _reset_model(self) -> None:
         """Reset the node's model to an initial model, and clear its optimizer state.
@@ -164,8 +166,7 @@ class Rejoiner:
             state = self._learner.state()
             self._learner.restore({name: np.zeros_like(value) for name, value in state.items()})
         self._requests.pending = None
-        self._model.after_training = self._model.after_latest_step = None
-        self._model.note_average(self._model.x)
+        self._model.choice.replaced()
 
     def _fetch_neighbor_model(self) -> None:
         """Request the model of a random reachable node, and wait for it.

@@ -37,7 +37,7 @@ class RequestHandler:
         serves_model: Whether the node answers the requests of rejoining nodes (``Node.hand_over``).
         last_number: The number of the node's latest request. Requests are counted from 1.
         pending: The request that awaits its answer, or None. It is a plain tuple, because checkpoints store
-            it: (partner, sent message, time in nanoseconds, ``LiveModel.averagings`` at that time).
+            it: (partner, sent message, time in nanoseconds, ``ModelChoice.averagings`` at that time).
         model_frozen: Whether requests are answered without changing the model, as in the final averaging.
     """
 
@@ -75,7 +75,7 @@ class RequestHandler:
         sent = self._detach(self._node.message(self.last_number, 0, self._whole_model))
         self._node.outqueue.count([(partner, sent)])
         self._communicator.request(partner, sent._replace(kind=Kind.REQUEST))
-        self.pending = partner, sent, self._now(), self._model.averagings
+        self.pending = partner, sent, self._now(), self._model.choice.averagings
 
     def awaits_answer(self, timeout_s: float | None) -> bool:
         """Return whether the node still waits for the answer to its request to average.
@@ -100,7 +100,7 @@ class RequestHandler:
             self._traffic.discarded += 1
             return
         _, sent, _, averagings = self.pending
-        self._average_pair(sent, answer, averaged_since=self._model.averagings > averagings)
+        self._average_pair(sent, answer, averaged_since=self._model.choice.averagings > averagings)
         self.pending = None
 
     def _average_pair(self, sent: Message, answer: Message, *, averaged_since: bool) -> None:
@@ -123,11 +123,11 @@ class RequestHandler:
         of_pair = model.statistics.copy(average)
         model.x += average - sent.values
         model.statistics.clip_between(model.x, own, of_pair)
-        if averaged_since and model.averaged is not None:
-            average += model.averaged[: self._node.d] - sent.values
-            model.statistics.clip_between(average, model.averaged, of_pair)
-        model.note_average(average)
-        model.trained = True
+        if averaged_since and model.choice.averaged is not None:
+            average += model.choice.averaged[: self._node.d] - sent.values
+            model.statistics.clip_between(average, model.choice.averaged, of_pair)
+        model.choice.averaged_to(average)
+        model.choice.trained = True
 
     # Requests of other nodes
 

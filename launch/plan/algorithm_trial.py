@@ -22,6 +22,7 @@ from decentral.launch.plan.dry_run import Prediction, emulate_trial, make_trial_
 from decentral.launch.plan.isolation import run_isolated
 from decentral.launch.plan.problems import format_user_error
 from decentral.launch.worker.trial_watch import TrialWatch
+from decentral.node.tensors import has_two_orders
 from decentral.training.interfaces import size_of
 from decentral.trial_output import hold_output, show_held_output
 
@@ -149,6 +150,14 @@ def _find_faults(watch: TrialWatch, first: Prediction, long: JobSpec) -> Iterato
             "the algorithm receives messages, but changes its model only with node.apply after computing "
             "gradients, so it is unclear which model should be evaluated",
             'set evaluate.after = "training" for a personal model, or average with node.update',
+        )
+    job = first.job
+    reads_saved_vector = watch.shared_state.has_saved_vector or "run.models" in first.training_calls
+    if reads_saved_vector and job.training.torch_order and has_two_orders(job.world.outline.shapes):
+        yield (
+            "the algorithm reads a vector from run.models, which orders convolution weights differently from "
+            "node.x with uses_torch",
+            "use node.to_vector(run.module(arm, seed, 0).state_dict()) instead",
         )
     if shared := watch.shared_state.list_changed_roots():
         yield (

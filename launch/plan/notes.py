@@ -54,6 +54,7 @@ from decentral.launch.plan.idle_settings import describe_idle_settings
 from decentral.launch.plan.mixing_matrices import describe_weights
 from decentral.launch.plan.per_node import local_test_set_notes, per_node_notes
 from decentral.launch.plan.plan import representative_jobs
+from decentral.launch.plan.prediction_notes import describe_predictions
 from decentral.launch.plan.sample_notes import (
     describe_augmented_evaluation,
     describe_old_numbering,
@@ -133,6 +134,7 @@ def _job_notes(
         + describe_bypassed_rule(job)
         + describe_server(job)
         + describe_server_statistics(job, partial(find_training_calls, job, cache))
+        + describe_predictions(job, partial(find_training_calls, job, cache))
         + _ignored_downloads_note(job)
         + _window_note(job)
         + _exact_sharing_note(job)

@@ -170,5 +170,6 @@ def describe_server_statistics(job: JobSpec, find_calls: Callable[[], frozenset[
         ]
     return [
         "FedAvg replaces BatchNorm's running statistics with a plain average if update_server gives them "
-        "other values; if your rule must cover them, as clipping or noise must, read server.statistics in it"
+        "other values; if your rule must cover them, as clipping or noise must, add "
+        "`handles_statistics = True` to your class"
     ]

@@ -415,6 +415,7 @@ def build_participant(
         public_count=world.public_samples,
         legacy_models=run.legacy_models,
         has_adversaries=bool(world.adversaries),
+        state_tensors=len(world.outline.follows),
     )
     if timeline is not None and timeline.rejoins_with_neighbor_model:
         new_node.hand_over()

@@ -1,0 +1,107 @@
+"""Which model a prediction gets, who averages running statistics, and how a saved model is loaded."""
+
+import numpy as np
+import pytest
+import torch
+from torch.nn.functional import cross_entropy
+
+from decentral.errors import RunFailed
+from decentral.launch.plan.algorithm_trial import try_algorithm
+from decentral.launch.plan.compose import compose_job
+from decentral.launch.plan.prediction_notes import describe_predictions
+from decentral.node.tensors import fill_tensors
+from decentral.training.interfaces import FinalModel
+from tests.support import feature_parts
+from tests.support.harness import arm, run
+from tests.support.resumed_runs import assert_resume_is_identical
+
+MODULE = feature_parts.__name__
+
+
+def make_arm(algorithm, task="PLAIN", settings=None, data=None, **tables):
+    defaults = {
+        "nodes": 2,
+        "topology": None,
+        "fragments": {"count": 1},
+        "algorithm": {"name": f"{MODULE}:{algorithm}", "settings": settings or {}},
+        "data": {"name": f"{MODULE}:{task}", "settings": data or {}, "partition": {"name": "iid"}},
+        "train": {"lr": 0.1, "batch": 16, "local_steps": 2, "compile": False},
+        "compute": {"time_per_round": 1.0},
+        "run": {"max_rounds": 4, "test_after": 1},
+    }
+    return arm(**(defaults | tables))
+
+
+@pytest.mark.parametrize(("after", "every"), [("averaging", 1), ("training", 1), ("averaging", 2)])
+def test_a_prediction_gets_the_model_as_it_was_at_the_call(after, every, tmp_path):
+    settings = {"every": every, "passes_copy": True}
+    copy = run(make_arm("FineTuned", settings=settings), tmp_path / "copy")
+    model = run(
+        make_arm("FineTuned", settings={"every": every}, evaluate={"after": after}), tmp_path / "model"
+    )
+    losses = model.column("evaluation", "test_loss")
+    assert losses == copy.column("evaluation", "test_loss")
+    assert losses[0][-1] != losses[1][-1]  # After the averaging, both nodes would have the same model.
+
+
+def test_a_resume_keeps_the_model_of_a_prediction(tmp_path, monkeypatch):
+    assert_resume_is_identical(make_arm("FineTuned", settings={"every": 3}), tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("settings", "after", "note"),
+    [
+        ({}, "averaging", None),
+        ({"clients": 1}, "averaging", "the clients' calls of predict_with have no effect"),
+        ({"every": 1000}, "averaging", "a node is evaluated with its model of round 0"),
+        ({}, "training", "evaluate.after has no effect"),
+    ],
+)
+def test_a_prediction_without_the_expected_effect_gets_a_note(settings, after, note):
+    job = compose_job(make_arm("FineTuned", settings=settings, evaluate={"after": after}), 1)
+    notes = describe_predictions(job, lambda: try_algorithm(job, 2).training_calls)
+    assert [text.startswith(note) for text in notes] == [True] * (note is not None)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "reads", "is_clipped"),
+    [("Declared", False, True), ("Clipped", True, True), ("Clipped", False, False)],
+)
+def test_a_server_can_handle_the_statistics_itself(algorithm, reads, is_clipped, tmp_path, monkeypatch):
+    """The three running means start at 0, and four clipped steps move them by at most 0.004."""
+    clipped = make_arm(algorithm, "NORM", {"reads": reads})
+    assert (np.abs(run(clipped, tmp_path / "plain").models[:, :3]).max() <= 0.00401) == is_clipped
+    assert_resume_is_identical(clipped, tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize("algorithm", ["WarmStart", "TorchWarmStart"])
+@pytest.mark.parametrize(
+    "tables",
+    [{}, {"train": {"lr": 0.1, "momentum": 0.9, "optimizer_state": "exchange", "compile": False}}],
+    ids=["plain", "optimizer state"],
+)
+def test_a_state_dict_is_loaded_correctly_in_every_job(algorithm, tables, tmp_path, monkeypatch):
+    module = feature_parts.make_buffer_norm()
+    inputs = torch.from_numpy(feature_parts._images[120:])
+    module(inputs)  # This changes the running statistics.
+    expected = cross_entropy(module.eval()(inputs), torch.from_numpy(feature_parts._labels[120:])).item()
+    monkeypatch.setitem(feature_parts.SAVED, "state_dict", module.state_dict())
+    result = run(make_arm(algorithm, "BUFFER_NORM", **tables), tmp_path)
+    assert result.column("evaluation", "test_loss")[0][-1] == pytest.approx(expected, rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("state_dict", "problem"),
+    [({}, "got no tensor w"), ({"w": np.zeros(3)}, r"shape \(3,\), not \(2,\)"), (np.zeros(2), "by name")],
+)
+def test_a_state_dict_of_another_model_is_refused(state_dict, problem):
+    with pytest.raises(RunFailed, match=problem):
+        fill_tensors({"w": np.zeros(2)}, state_dict, required=["w"])
+
+
+@pytest.mark.parametrize(("algorithm", "warns"), [("WarmStart", False), ("TorchWarmStart", True)])
+def test_a_saved_vector_in_a_job_with_the_other_order_gets_a_warning(algorithm, warns, monkeypatch):
+    job = compose_job(make_arm(algorithm), 1)
+    vector = np.zeros(job.world.outline.entries, np.float32).view(FinalModel)
+    monkeypatch.setitem(feature_parts.SAVED, "vector", vector)
+    assert any("node.to_vector" in warning for warning in try_algorithm(job, 2).warnings) == warns

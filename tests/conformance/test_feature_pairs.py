@@ -1,0 +1,85 @@
+"""Every pair of the features for custom code runs, resumes to the same bits, or is refused for a reason."""
+
+from itertools import combinations
+
+import pytest
+
+from decentral.errors import ConfigError
+from decentral.launch.plan.data_checks import check_with_data
+from decentral.launch.plan.study import load_study_file
+from tests.support import feature_parts
+from tests.support.harness import run
+from tests.support.resumed_runs import assert_resume_is_identical
+
+pytestmark = pytest.mark.slow
+
+MODULE = feature_parts.__name__
+FEATURES = (
+    *("uses_torch", "predict_with", "data.model", "buffer", "norm", "sampling", "deadline", "fragments"),
+    *("adversaries", "departures", "resume"),
+)
+REFUSED = {
+    ("sampling", "fragments"): "fragments",  # FedAvg sends whole models.
+    ("deadline", "fragments"): "fragments",
+}
+"""The pairs that no release has run, each with a word of the error."""
+
+
+def load_arm(features, folder, *, server):
+    """Return the arm with ``features``, after the checks that precede a run."""
+    algorithm = "Server" if server else "Gossip"
+    if features & {"uses_torch", "predict_with"}:
+        algorithm = f"Torch{algorithm}"
+    model = "_".join(name for name in ("buffer", "norm") if name in features) or "plain"
+    task = "digits" if "data.model" in features else f"{MODULE}:{model.upper()}"
+    lines = [
+        'name = "pair"',
+        "nodes = 4",
+        "seeds = [1]",
+        f'algorithm.name = "{MODULE}:{algorithm}"',
+        "train = { lr = 0.1, batch = 8, local_steps = 2, compile = false }",
+        'network = { name = "star", fast_mbps = 1.0, stragglers = 1, straggler_factor = 20.0 }',
+        "compute.time_per_round = 0.1",
+        "run = { max_rounds = 4, time_limit_s = 20.0, test_after = 2 }",
+        'data.partition = "iid"',
+        f'data.name = "{task}"',
+        "" if server else 'topology = "ring"',
+    ]
+    optional = {
+        "predict_with": "algorithm.predicts = true",
+        "data.model": f'data.model = "{MODULE}:make_{model}"',
+        "sampling": "algorithm.clients = 2",
+        "deadline": "algorithm.deadline_s = 0.3",
+        "fragments": "fragments.count = 3",
+        "adversaries": 'adversaries = { count = 1, attack = "noise" }',
+        "departures": "timeline = [{ from_s = 0.15, nodes = [1], away = true }]",
+    }
+    lines += [line for name, line in optional.items() if name in features]
+    folder.mkdir()
+    (folder / "pair.toml").write_text("\n".join(lines))
+    study = load_study_file(folder / "pair.toml", ())
+    check_with_data(study, "inline")
+    return study.jobs[0].arm
+
+
+def read_metrics(result):
+    lines = [line for log in (*result.nodes, result.metrics) for line in log if line["event"] == "evaluation"]
+    return [(line["time_s"], line["test_loss"], line["test_acc"]) for line in lines]
+
+
+@pytest.mark.parametrize("pair", combinations(FEATURES, 2), ids="+".join)
+def test_a_pair_of_features(pair, tmp_path, monkeypatch):
+    features = set(pair)
+    server = bool(features & {"sampling", "deadline"}) or not features & {"fragments", "predict_with"}
+    if pair in REFUSED:
+        with pytest.raises(ConfigError, match=REFUSED[pair]):
+            load_arm(features, tmp_path / "file", server=server)
+        return
+    arm = load_arm(features, tmp_path / "file", server=server)
+    assert_resume_is_identical(arm, tmp_path / "resumed", monkeypatch)
+    if neutral := features & {"predict_with", "buffer"}:
+        others = features - neutral | ({"uses_torch"} if "predict_with" in features else set())
+        plain = load_arm(others, tmp_path / "plain file", server=server)
+        metrics = read_metrics(run(arm, tmp_path / "with"))
+        assert metrics
+        assert metrics == read_metrics(run(plain, tmp_path / "without"))

@@ -1,0 +1,162 @@
+"""Small models and algorithms with which tests combine the features for custom code."""
+
+from dataclasses import dataclass
+from functools import partial
+from typing import ClassVar
+
+import numpy as np
+import torch
+from torch import nn
+
+import decentral
+from decentral.mixing import average
+from decentral.nodes.fedavg import FedAvg
+from decentral.nodes.mosaic import Mosaic
+
+
+class Net(nn.Module):
+    """Classifies images of 8 by 8 pixels. Saved models store the second convolution in another order."""
+
+    def __init__(self, *, buffer=False, norm=False):
+        super().__init__()
+        self.first = nn.Conv2d(1, 3, 3)
+        self.norm = nn.BatchNorm2d(3) if norm else nn.Identity()
+        self.second = nn.Conv2d(3, 2, 3)
+        self.head = nn.Linear(32, 10)
+        self.mean = 0.25
+        if buffer:
+            del self.mean
+            self.register_buffer("mean", torch.tensor([0.25]))
+
+    def forward(self, x):
+        return self.head(self.second(self.norm(self.first(x - self.mean)).tanh()).flatten(1))
+
+
+def make_plain():
+    return Net()
+
+
+def make_buffer():
+    return Net(buffer=True)
+
+
+def make_norm():
+    return Net(norm=True)
+
+
+def make_buffer_norm():
+    return Net(buffer=True, norm=True)
+
+
+_rng = np.random.default_rng(0)
+_labels = _rng.integers(0, 10, 160)
+_images = (_rng.normal(size=(10, 1, 8, 8))[_labels] + _rng.normal(size=(160, 1, 8, 8))).astype(np.float32)
+_make_task = partial(
+    decentral.task, train=(_images[:120], _labels[:120]), test=(_images[120:], _labels[120:])
+)
+PLAIN = _make_task(model=make_plain)
+BUFFER = _make_task(model=make_buffer)
+NORM = _make_task(model=make_norm)
+BUFFER_NORM = _make_task(model=make_buffer_norm)
+
+
+def call_model(model, inputs, copy=None):
+    return model(inputs) if copy is None else copy(inputs)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Gossip(Mosaic):
+    predicts: bool = False
+
+    def run(self, node):
+        fragments = node.fragments(self.fragmenter)
+        ks = range(len(fragments))
+        for t in node.rounds():
+            node.train(self.local_steps)
+            sent = [
+                (j, node.message(t, k, fragments)) for k in ks for j in self.topology.targets(node.id, t, k)
+            ]
+            expected = [(j, k) for k in ks for j in self.topology.sources(node.id, t, k)]
+            node.update(average, node.exchange(t, sent, expected), fragments)
+            if self.predicts:
+                node.predict_with(call_model)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TorchGossip(Gossip):
+    uses_torch: ClassVar[bool] = True
+
+
+@dataclass(frozen=True, kw_only=True)
+class Server(FedAvg):
+    """FedAvg with server momentum."""
+
+    predicts: bool = False
+
+    def init_server(self, server):
+        if self.predicts and not self.synchronous:
+            server.predict_with(call_model)
+        return {"momentum": np.zeros(server.d, np.float32)}
+
+    def init_client(self, node):
+        if self.predicts and self.synchronous:
+            node.predict_with(call_model)
+        return {}
+
+    def update_server(self, server, received, kept):
+        change = np.mean([message.values for message in received], axis=0) - server.x
+        kept.momentum = 0.3 * kept.momentum + change
+        server.apply(kept.momentum)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TorchServer(Server):
+    uses_torch: ClassVar[bool] = True
+
+
+@dataclass(frozen=True, kw_only=True)
+class FineTuned(FedAvg):
+    """Each client predicts with its locally trained model, in every round that ``every`` divides."""
+
+    uses_torch: ClassVar[bool] = True
+    passes_copy: bool = False
+    every: int = 1
+
+    def train_client(self, node, kept):
+        node.train(self.local_steps)
+        if node.finished % self.every == 0:
+            node.predict_with(call_model, copy=node.frozen() if self.passes_copy else None)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Clipped(FedAvg):
+    """The server changes no value by more than 0.001 per round. It may read ``statistics`` in round 0."""
+
+    reads: bool = False
+
+    def update_server(self, server, received, kept):
+        if self.reads and server.finished == 0:
+            assert server.statistics.stop
+        mean = np.mean([message.values for message in received], axis=0)
+        server.apply(np.clip(mean - server.x, -0.001, 0.001))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Declared(Clipped):
+    handles_statistics: ClassVar[bool] = True
+
+
+SAVED = {}
+"""The saved model of ``WarmStart``, as ``state_dict`` or as ``vector``."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class WarmStart(FedAvg):
+    def train_client(self, node, kept):
+        vector = SAVED["vector"] if "vector" in SAVED else node.to_vector(SAVED["state_dict"])
+        node.apply(vector - node.x)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TorchWarmStart(WarmStart):
+    uses_torch: ClassVar[bool] = True
