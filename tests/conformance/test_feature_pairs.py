@@ -67,7 +67,7 @@ def read_metrics(result):
     return [(line["time_s"], line["test_loss"], line["test_acc"]) for line in lines]
 
 
-@pytest.mark.parametrize("pair", combinations(FEATURES, 2), ids="+".join)
+@pytest.mark.parametrize("pair", list(combinations(FEATURES, 2)), ids="+".join)
 def test_a_pair_of_features(pair, tmp_path, monkeypatch):
     features = set(pair)
     server = bool(features & {"sampling", "deadline"}) or not features & {"fragments", "predict_with"}
