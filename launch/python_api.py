@@ -89,7 +89,9 @@ class FinishedRun(Results):
             # The last entry is for a server, whose running statistics are recomputed from all samples.
             shards = [*partition_samples(training, loaded), np.arange(loaded.rows("train"))]
             shard = shards[node] if training.central_batch is None else np.unique(np.concatenate(shards[:-1]))
-            return operations.module(models[node], shard).eval()
+            module = operations.module(models[node], shard)
+            module.eval()  # An override of train() may return nothing.
+            return module
 
 
 def read(run: str | Path | Sequence[str | Path], *, out: str | Path = RUNS) -> FinishedRun:

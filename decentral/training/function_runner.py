@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -14,14 +14,14 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_leaves, tree_map
 
 from decentral import FloatArray, IntArray
 from decentral.errors import RunFailed
 from decentral.seeding import Seeds
 from decentral.training.batches import DataSplit, Prepare
 from decentral.training.engines.eager import StepLoss
-from decentral.training.flat_model import FlatModel
+from decentral.training.flat_model import FlatModel, named_tensors
 from decentral.training.function_calls import FrozenModel, FunctionCall, Samples, TaskLoss
 from decentral.training.gpu import explain_gpu_memory
 from decentral.training.interfaces import Poll, Sgd
@@ -46,6 +46,7 @@ class FunctionRunner:
         get_samples: returns the split and the positions of the samples of a ``Samples.source``.
         sgd: the node's training settings.
         on_gradients: gets the arguments of a loss after its steps, and all objects that were copied for it.
+        constant_buffers: see ``TrainingSpec``.
     """
 
     get_model: Callable[[int], FlatModel]
@@ -56,6 +57,7 @@ class FunctionRunner:
     get_samples: Callable[[str], tuple[DataSplit, IntArray]]
     sgd: Sgd
     on_gradients: Callable[[Mapping[str, Any], Iterable[object]], None] | None = None
+    constant_buffers: tuple[str, ...] = ()
 
     def compute(self, call: bytes, poll: Poll | None = None) -> bytes:
         """Carry out a pickled ``FunctionCall``, and return its pickled result."""
@@ -101,14 +103,45 @@ class FunctionRunner:
                 self.on_gradients(arguments, unpickler.memo.copy().values())
 
     @contextmanager
+    def guard_buffers(self, module: torch.nn.Module) -> Iterator[None]:
+        """Raise ``RunFailed`` if the block changes one of the ``constant_buffers`` of ``module``."""
+        buffers = dict(module.named_buffers()) if self.constant_buffers else {}
+        originals = {name: buffers[name].clone() for name in self.constant_buffers}
+        yield
+        for name, buffer in module.named_buffers() if originals else ():
+            if name in originals and not _is_equal(buffer, originals[name]):
+                raise RunFailed(
+                    f"training changes the buffer model.{name}, but this arm is ranked by its server's "
+                    "model, which never receives that buffer; evaluate the nodes' models instead, as "
+                    "FedAvg does without clients and deadline_s"
+                )
+
+    @contextmanager
     def bind_predictor(self, call: bytes, vector: FloatArray) -> Iterator[Prepare]:
-        """Yield the predictions of a pickled ``FunctionCall`` as a function of a batch of inputs."""
-        function, arguments, *_ = FunctionCall(*pickle.loads(call))
+        """Yield the predictions of a pickled ``FunctionCall`` as a function of a batch of inputs.
+
+        If the function changes a tensor or leaves a gradient, as fine-tuning does, the next batch starts
+        again with the original model, arguments and random numbers.
+        """
+        model = self.get_model(0)
+        frozen = named_tensors(model.module).keys() - dict(model.shapes).keys()  # too large to copy
         sample_shape: tuple[int, ...] | None = None
 
+        def bind() -> tuple[Callable[..., Any], torch.nn.Module, Any, list[torch.Tensor]]:
+            stack.close()
+            function, arguments, *_ = FunctionCall(*pickle.loads(call))
+            lend = partial(self._lend_module, stack, count(), 0)
+            module = lend(vector)
+            arguments = tree_map(partial(self._convert_argument, lend), arguments)
+            originals = [each.detach().clone() for each in _list_tensors([module, arguments], frozen)]
+            return function, module, arguments, originals
+
         def predict(inputs: torch.Tensor) -> torch.Tensor:
-            nonlocal sample_shape
-            with self.get_model(0).device_scope():
+            nonlocal sample_shape, function, module, arguments, originals
+            is_later_batch = sample_shape is not None
+            if is_later_batch and _have_changed(_list_tensors([module, arguments], frozen), originals):
+                function, module, arguments, originals = bind()
+            with model.device_scope():
                 if sample_shape is None:
                     sample_shape = tuple(module(inputs).shape[1:])
                 outputs = function(module, inputs, **arguments)
@@ -122,9 +155,7 @@ class FunctionRunner:
             return outputs.detach().float()
 
         with ExitStack() as stack:
-            lend = partial(self._lend_module, stack, count(), 0)
-            module = lend(vector)
-            arguments = tree_map(partial(self._convert_argument, lend), arguments)
+            function, module, arguments, originals = bind()
             yield predict
 
     def _lend_module(
@@ -138,11 +169,14 @@ class FunctionRunner:
         for index, generator in enumerate(model.generators):
             reseed(generator, Seeds(seed).integer("generator", index))
         model.module.zero_grad()
-        return model.module.eval()
+        model.module.eval()  # An override of train() may return nothing.
+        return model.module
 
     def _convert_argument(self, lend: Callable[[FloatArray], torch.nn.Module], value: Any) -> Any:
         if isinstance(value, FrozenModel):
-            return lend(value.whole).requires_grad_(False)
+            module = lend(value.whole)
+            module.requires_grad_(False)
+            return module
         if isinstance(value, Samples):
             return self._read(value)
         if isinstance(value, TaskLoss):
@@ -183,6 +217,29 @@ def _undo_changes(module: torch.nn.Module) -> Iterator[None]:
             dictionary.update(content)
         for parameter, value in is_trained.items():
             parameter.requires_grad_(value)
+
+
+def _list_tensors(values: Any, skipped: Container[str]) -> list[torch.Tensor]:
+    """Return the tensors in the nested ``values``, and those of its modules unless they are ``skipped``."""
+    tensors = []
+    for value in tree_leaves(values):
+        if isinstance(value, torch.nn.Module):
+            tensors += [tensor for name, tensor in named_tensors(value).items() if name not in skipped]
+        elif isinstance(value, torch.Tensor):
+            tensors.append(value)
+    return tensors
+
+
+def _have_changed(tensors: list[torch.Tensor], originals: list[torch.Tensor]) -> bool:
+    if len(tensors) != len(originals) or any(each.is_leaf and each.grad is not None for each in tensors):
+        return True
+    return not all(map(_is_equal, tensors, originals))
+
+
+def _is_equal(tensor: torch.Tensor, original: torch.Tensor) -> bool:
+    if tensor.device != original.device:
+        return False
+    return tensor.to_dense().equal(original.to_dense())  # torch cannot compare sparse tensors.
 
 
 def _convert_result(value: Any) -> Any:

@@ -17,7 +17,8 @@ def build_on_gpu(build: Callable[[], torch.nn.Module], device: str) -> torch.nn.
     module = build()
     _copy_common_layers(module, other)
     _move_with_views(module, device)
-    return module.to(device)
+    module.to(device)
+    return module
 
 
 def _copy_common_layers(module: torch.nn.Module, other: torch.nn.Module) -> None:

@@ -67,6 +67,11 @@ class TaskOperations(ABC):
         return False
 
     @property
+    def misuses_probabilities(self) -> bool:
+        """Whether the model returns probabilities to a default loss that needs logits."""
+        return False
+
+    @property
     def private_value_count(self) -> int:
         """The number of entries at the end of the parameter vector that hold auxiliary tensors.
 

@@ -214,6 +214,10 @@ class LoadedTorchTask(TaskOperations):
         return self._splits["train"].has_classes
 
     @property
+    def misuses_probabilities(self) -> bool:
+        return self._known_findings is not None and self._known_findings.misuses_probabilities
+
+    @property
     def private_value_count(self) -> int:
         """The number of auxiliary values, such as pruning masks, at the end of a node's parameter vector.
 

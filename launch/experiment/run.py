@@ -74,6 +74,8 @@ class TrainingSpec:
     """Whether the algorithm runs custom PyTorch functions."""
     trial_samples: int | None = None
     """In a trial run, about how many of its samples a node gives to these functions. None means all."""
+    constant_buffers: tuple[str, ...] = ()
+    """The buffers that training must not change, because the evaluated server never receives them."""
 
     @property
     def torch_order(self) -> bool:

@@ -23,6 +23,7 @@ from decentral.launch.experiment.document import find_duplicate_names, merge_tab
 from decentral.launch.experiment.limits import check_job_count
 from decentral.launch.experiment.schema import (
     COMPONENT_KEYS,
+    IMAGE_TASKS,
     MAX_NAME_LENGTH,
     PER_NODE_KEYS,
     Arm,
@@ -216,7 +217,7 @@ def _grid(arm: Arm, sweep: Mapping[str, Any]) -> list[list[dict[str, Any]]]:
     axes = []
     for line, values in sweep.items():
         keys = split_sweep_keys(line)
-        indices = [index for index, key in enumerate(keys) if _applies_to(arm, key)]
+        indices = [index for index, key in enumerate(keys) if _applies_to(arm, key, line, values)]
         rows = values if len(keys) > 1 else [[value] for value in values]
         distinct: dict[Hashable, dict[str, Any]] = {}
         for row in rows:
@@ -226,8 +227,13 @@ def _grid(arm: Arm, sweep: Mapping[str, Any]) -> list[list[dict[str, Any]]]:
     return axes
 
 
-def _applies_to(arm: Arm, key: str) -> bool:
-    """Return whether the swept ``key`` applies to ``arm``."""
+def _applies_to(arm: Arm, key: str, line: str, values: Any) -> bool:
+    """Return whether ``key``, one of the keys of the sweep entry ``line = values``, applies to ``arm``."""
+    if key == "data.model" and arm.data.name in IMAGE_TASKS:
+        keys = split_sweep_keys(line)
+        models = values if len(keys) == 1 else [row[keys.index(key)] for row in values]
+        if all(":" in str(model) for model in models):  # Every image dataset accepts custom models.
+            return True
     algorithm = registry.init_fields(registry.resolve("algorithm", arm.algorithm.name))
     table = key.partition(".")[0]
     needed = {"fragments": "fragmenter", "topology": "topology"}.get(table)
@@ -263,7 +269,7 @@ def _find_unused_keys(draft: Draft) -> Iterator[str]:
                     "this key applies to the whole experiment, so it cannot be swept",
                     advice,
                 )
-            elif not any(_applies_to(arm, key) for arm in draft.arms):
+            elif not any(_applies_to(arm, key, line, values) for arm in draft.arms):
                 similar_keys = [each for each in known if each.partition(".")[0] == key.partition(".")[0]]
                 advice = (
                     suggest_choice(key, similar_keys)
@@ -278,7 +284,7 @@ def _find_unused_own_keys(draft: Draft) -> Iterator[str]:
     for arm, sweep, entries in zip(draft.arms, draft.sweeps, draft.own_entries, strict=True):
         for line in entries:
             for key in split_sweep_keys(line):
-                if not _applies_to(arm, key):
+                if not _applies_to(arm, key, line, sweep[line]):
                     path = format_key_path("sweep", key)
                     problem = format_problem(path, sweep[line], "this arm does not use this key", "remove it")
                     yield f'arm "{arm.name}": {problem}'

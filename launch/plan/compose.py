@@ -44,6 +44,7 @@ from decentral.launch.plan.servers import (
     find_server_problems,
     has_server,
     is_centralized,
+    list_unsent_tensors,
     read_fedavg_settings,
 )
 from decentral.launch.plan.size_checks import check_graphs, check_nodes
@@ -138,7 +139,7 @@ def _compose_job(arm: Arm, seed: int, cache: SharedCache | None) -> JobSpec:
         *find_privacy_problems(arm, algorithm, task),
         *find_per_node_problems(arm, algorithm),
         *(_find_function_problems(arm) if traits.uses_torch else ()),
-        *find_server_model_problems(arm, traits, model, timeline),
+        *find_server_model_problems(arm, traits, model, timeline, partial(_build_task, arm, False)),
     ]
     if problems:
         raise ConfigError(problems)
@@ -174,6 +175,7 @@ def _compose_job(arm: Arm, seed: int, cache: SharedCache | None) -> JobSpec:
         measured=compute.time_per_round == "measured" and not network.real,
         central_batch=(algorithm.batch or arm.nodes * arm.train.batch) if centralized else None,
         uses_torch=traits.uses_torch,
+        constant_buffers=list_unsent_tensors(model) if traits.evaluates_server else (),
     )
     world = WorldSpec(
         log_header={

@@ -168,6 +168,21 @@ def describe_trial_faults(job: JobSpec, cache: SharedCache) -> list[str]:
     return [*trial.warnings, format_problem("algorithm.name", job.arm.algorithm.name, problem, advice)]
 
 
+def describe_probabilities(job: JobSpec) -> list[str]:
+    """Return a note if the job trains a model that returns probabilities with the default loss."""
+    training = job.training
+    if training.untrained or not training.data.has_custom_model:
+        return []
+    if training.uses_torch:  # The algorithm may have its own loss.
+        return []
+    if not operations_of(training.task.load()).misuses_probabilities:
+        return []
+    problem = "the model returns probabilities, but the default loss needs logits, so the model learns slowly"
+    key = "data.name" if training.data.custom_model is None else "data.model"
+    name = training.data.custom_model or training.data.name
+    return [format_problem(key, name, problem, "remove the final Softmax")]
+
+
 def find_training_calls(job: JobSpec, cache: SharedCache) -> frozenset[str] | None:
     """Return which training methods of ``Node`` a custom algorithm uses in a trial, or None if unknown."""
     trial = _observe_trial(job, cache)

@@ -32,6 +32,7 @@ from decentral.launch.plan.aggregation_checks import describe_bypassed_rule
 from decentral.launch.plan.compose import SharedCache
 from decentral.launch.plan.data_checks import (
     MAX_TRIAL_BYTES,
+    describe_probabilities,
     describe_trial_faults,
     describe_undefined,
     find_steps_per_round,
@@ -142,6 +143,7 @@ def _job_notes(
         + cache(partial(local_test_set_notes, job), "test sets", job.training.untrained, samples_key(job))
         + cache(partial(_undefined_metric_notes, job), samples_key(job))
         + cache(partial(describe_augmented_evaluation, job), "augmented", samples_key(job))
+        + cache(partial(describe_probabilities, job), "probabilities", job.training.task_key)
         + cache(partial(describe_old_numbering, job), "numbering", samples_key(job))
         + cache(
             partial(describe_unseeded_data, job, executor),

@@ -37,7 +37,7 @@ def extract_components(arm: Table) -> dict[Kind, Component]:
         if kind == "task" and isinstance(value, Mapping):
             value = {key: value[key] for key in value if key == "name" or not _is_data_key(key)}
         try:
-            components[kind] = Component.model_validate(value)
+            components[kind] = (DataSettings if kind == "task" else Component).model_validate(value)
         except ValidationError:  # The component is absent, or the schema has already reported it.
             continue
     components.pop("mix", None)  # Its settings are checked in a trial, which needs a valid arm.
@@ -109,7 +109,7 @@ def _component_problems(kind: Kind, component: Component, needs_data: bool) -> l
     for name in files:
         if isinstance(path := component.settings.get(name), str):
             problems += _file_problems(format_key_path(COMPONENT_KEYS[kind], name), path)
-    if kind == "task" and needs_data and not problems and registry.custom_module_name(component.name) is None:
+    if isinstance(component, DataSettings) and needs_data and not problems and not component.has_custom_model:
         collect_problems(problems, lambda: registry.build(kind, component).check())
         return [
             text if text.startswith("data: ") else registry.prefix_problem("data", text) for text in problems

@@ -20,7 +20,7 @@ from decentral.network.model import NetworkModel
 from decentral.network.server_link import ServerLink
 from decentral.network.timeline import Timeline, format_key_location
 from decentral.nodes.fedavg import FedAvg
-from decentral.training.interfaces import Outline
+from decentral.training.interfaces import Outline, Task, outline
 
 
 def has_server(arm: Arm) -> bool:
@@ -96,10 +96,23 @@ def find_server_problems(arm: Arm, algorithm: Any, network: NetworkModel) -> Ite
         yield format_problem("adversaries.attack", arm.adversaries.attack.name, expectation, advice)
 
 
+def list_unsent_tensors(model: Outline) -> tuple[str, ...]:
+    """Return the tensors that a server never receives, except BatchNorm's counter, which no output needs."""
+    return tuple(name for name, _ in model.personal if not name.endswith("num_batches_tracked"))
+
+
 def find_server_model_problems(
-    arm: Arm, traits: AlgorithmTraits, model: Outline, timeline: Timeline | None
+    arm: Arm,
+    traits: AlgorithmTraits,
+    model: Outline,
+    timeline: Timeline | None,
+    build_plain_task: Callable[[], Task],
 ) -> Iterator[str]:
-    """Yield a problem for each setting that cannot work if ``arm`` is ranked by its server's model."""
+    """Yield a problem for each setting that cannot work if ``arm`` is ranked by its server's model.
+
+    ``build_plain_task`` returns the task without the buffers that only an algorithm's loss can change. The
+    job itself checks that those buffers stay constant.
+    """
     if not traits.evaluates_server:
         return
     if traits.run_server is None or traits.centralized:
@@ -116,8 +129,7 @@ def find_server_model_problems(
         if value == refused:
             advice = "remove this setting, or use fedavg without clients and deadline_s"
             yield format_problem(key, value, f"{start}, but {reason}", advice)
-    # Evaluation does not use BatchNorm's counter.
-    if personal := [name for name, _ in model.personal if not name.endswith("num_batches_tracked")]:
+    if list_unsent_tensors(model) and (personal := list_unsent_tensors(outline(build_plain_task()))):
         expectation = f"{start}, but the server never receives tensors such as {personal[0]}"
         yield format_problem("data.name", arm.data.name, expectation, "exchange all tensors of the model")
     if timeline is None or traits.synchronous:

@@ -285,7 +285,8 @@ class LocalLearning:
             train = task.stored_splits[0]
             return train, train.positions_of(select_public_samples(self.training, task))
 
-        return task.create_function_runner(get_samples, self._learner_settings(0))
+        runner = task.create_function_runner(get_samples, self._learner_settings(0))
+        return replace(runner, constant_buffers=self.training.constant_buffers)
 
     def _learner_settings(self, node: int) -> Sgd:
         sgd = replace(self.sgd_of(node), job_batch_sizes=self._batch_sizes, eager=self.training.uses_torch)

@@ -1,5 +1,7 @@
 """A user's model trains on a built-in dataset as the built-in model does."""
 
+from functools import cache
+
 import numpy as np
 import pytest
 import torch
@@ -9,7 +11,9 @@ from decentral.errors import ConfigError, DataError
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.schema import IMAGE_TASKS, DataSettings
 from decentral.tasks.convnet import ConvNetTask
+from decentral.tasks.custom import image_model
 from decentral.tasks.images import Cifar10
+from decentral.training.batches import DataSplit
 from decentral.training.interfaces import Sgd
 from tests.support import image_models
 from tests.support.harness import arm, run
@@ -42,6 +46,24 @@ def test_a_copy_of_gn_lenet_trains_like_the_built_in_one(augment):
     assert results[1][1] == pytest.approx(results[0][1], rel=1e-4)
 
 
+@pytest.mark.parametrize("augment", [False, True])
+def test_the_model_trains_on_augmented_images(augment, monkeypatch):
+    images = np.random.default_rng(0).integers(256, size=(8, 32, 32, 3), dtype=np.uint8)
+    splits = dict.fromkeys(("train", "test"), DataSplit(images, np.arange(8)))
+    monkeypatch.setattr(Cifar10, "_find", lambda self: None)
+    monkeypatch.setattr("decentral.tasks.images.load_cached_arrays", lambda *_: None)
+    monkeypatch.setattr("decentral.tasks.images.splits_from_arrays", lambda _: splits)
+    monkeypatch.setattr(image_model, "_define_task", cache(image_model._define_task.__wrapped__))
+    loaded = build("cifar10", "make_colored", augment=augment).load()
+    models = []
+    for seed in (0, 1):  # One batch has all samples, so only the augmentation depends on the seed.
+        learner = loaded.learner(np.arange(8), Sgd(lr=0.1, batch=8, eager=True))
+        learner.x[:] = loaded.initial(1)
+        learner.train(1, np.random.default_rng(seed))
+        models.append(learner.x)
+    assert np.allclose(*models, atol=1e-4) != augment
+
+
 def test_the_model_gets_the_normalized_images():
     images, _ = build("digits", "make_small").load().prepare_samples("train", np.arange(100))
     assert (images.shape, images.stride(), images.dtype) == ((100, 1, 8, 8), (64, 64, 8, 1), torch.float32)
@@ -59,7 +81,7 @@ def test_all_image_datasets_are_listed():
     [
         ("make_colored", ["a batch of shape (2, 1, 8, 8)", "to have 3 channels"]),
         ("make_wide", ["shape (2, 100) instead of (2, 10)"]),
-        ("make_with_argument", ["missing 1 required positional argument"]),
+        ("make_with_argument", ["missing 1 required", "without arguments", "make_with_argument(10)"]),
         ("make_smal", ["has no function make_smal", "make_small"]),
     ],
 )

@@ -58,8 +58,10 @@ RELEASES = {
     "6dd9d6b8": ("all", "own", "features", "automatic", "functions", "models"),
 }
 """The runs in the archive of each release."""
-RUNS = [(release, name) for release, names in RELEASES.items() for name in names]
-RESUMED_IN_CI = {("a525c882", "all")}
+CONVOLUTION_RUN = "a36ba498.convolution", "convolution"
+"""A run with ``uses_torch``, a convolution and BatchNorm, which resumes only with ``run.legacy_models``."""
+RUNS = [*((release, name) for release, names in RELEASES.items() for name in names), CONVOLUTION_RUN]
+RESUMED_IN_CI = {("a525c882", "all"), CONVOLUTION_RUN}
 if not os.environ.get("DECENTRAL_RELEASED"):  # The runs in that folder cover nearly the same features.
     RESUMED_IN_CI |= {
         ("4ed473b", "own"),
@@ -183,7 +185,7 @@ def test_checkpoints_store_the_released_classes() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [*RELEASES, CONVOLUTION_RUN[0]])
 def test_an_archive_names_no_machine_paths(release: str, tmp_path: Path) -> None:
     assert find_machine_paths(unpack(release, tmp_path)) == []
 

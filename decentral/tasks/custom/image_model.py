@@ -96,13 +96,16 @@ def _check_shapes(name: str, model: ModuleBuilder, images: torch.Tensor, classes
     """Raise ``ConfigError`` unless the module turns ``images`` into one output per class."""
     key = f'data.model = "{name}"'
     with reproducibly(), RngScope():
-        with explain_user_errors(f"{key}: the function fails", "call it without arguments to test it"):
+        call = f"{name.partition(':')[2]}({classes})"
+        advice = f"correct it, or name a function without arguments that returns a module such as {call}"
+        with explain_user_errors(f"{key}: the function fails", advice):
             module = model()
         if not isinstance(module, torch.nn.Module):
             return  # ``task`` explains this.
         problem = f"{key}: the model fails on a batch of shape {tuple(images.shape)}"
         with explain_user_errors(problem, "adapt its layers to (samples, channels, height, width)"):
-            outputs = module.cpu()(images)
+            module.cpu()
+            outputs = module(images)
     if isinstance(outputs, torch.Tensor) and outputs.shape != (expected := (len(images), classes)):
         problem = f"the model returns shape {tuple(outputs.shape)} instead of {expected}"
         raise ConfigError(format_problem("data.model", name, problem, f"give it {classes} outputs"))

@@ -30,7 +30,7 @@ from decentral.training.inspection.python_state import Snapshot
 from decentral.training.inspection.steps import Steps, is_small, single_threaded
 from decentral.training.inspection.tracing import Trace
 from decentral.training.interfaces import Metric, PartlyExchanged, Shapes, Split, Task
-from decentral.training.losses_and_metrics import Loss, MetricFunction
+from decentral.training.losses_and_metrics import Loss, MetricFunction, cross_entropy
 from decentral.training.mixed_devices import allow_any_device
 from decentral.training.rng_state import RngScope
 from decentral.training.torch_task import LoadedTorchTask
@@ -218,7 +218,13 @@ def task(
             splits=splits,
             factory=factory,
             objective=objective,
-            findings=replace(findings, other_buffers=tuple(dict(other_buffers))),
+            findings=replace(
+                findings,
+                other_buffers=tuple(dict(other_buffers)),
+                misuses_probabilities=loss is None
+                and objective.loss is cross_entropy
+                and _are_probabilities(outputs),
+            ),
             other_statistics=other_statistics,
             other_buffers=other_buffers,
             parameters=_shapes(parameters),
@@ -374,6 +380,12 @@ def _list_other_buffers(module: torch.nn.Module, findings: Findings) -> tuple[Sh
         elif buffer.float().to(buffer.dtype).equal(buffer):
             others[name] = buffer
     return _shapes(statistics), _shapes(others)
+
+
+def _are_probabilities(outputs: torch.Tensor) -> bool:
+    """Return whether the outputs for the classes, on axis 1, are non-negative and sum to 1."""
+    tolerance = max(1e-5, 2 * torch.finfo(outputs.dtype).eps)
+    return bool((outputs >= 0).all() and ((outputs.double().sum(1) - 1).abs() <= tolerance).all())
 
 
 def _example_batch(inputs: AnyArray, size: int) -> torch.Tensor:

@@ -193,6 +193,7 @@ class EagerLearner(EngineLearner):
             _explain_memory(),
             self._bind_loss(seed) as step_loss,
             model.updating(self._x),
+            nullcontext() if self.functions is None else self.functions.guard_buffers(model.module),
             self._rng_scope,
             tf32_scope(self._sgd.precision, model.device),
             threads_scope(self._sgd.used_threads),

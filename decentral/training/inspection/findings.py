@@ -28,6 +28,7 @@ class Findings:
             means no limit.
         activations: the activations of one sample, if they are known without running the model.
         other_buffers: the names of the remaining buffers. Only an algorithm's own loss can change them.
+        misuses_probabilities: whether the model returns probabilities to a default loss that needs logits.
     """
 
     statistics: tuple[str, ...] = ()
@@ -40,6 +41,7 @@ class Findings:
     loss_samples: int | None = None
     activations: Activations | None = None
     other_buffers: tuple[str, ...] = ()
+    misuses_probabilities: bool = False
 
     @property
     def is_builtin(self) -> bool:
