@@ -208,7 +208,8 @@ class JobScheduler:
         self._start_times_s[job.number] = time.monotonic()
         metric, excluded_nodes = job.spec.world.outline.metric.name, job.spec.world.adversaries
         details = job.arm.name, job.seed, job.arm.nodes, self._lengths[job.arm.name].rounds, metric
-        self._display.job_started(*details, excluded_nodes=excluded_nodes)
+        memberships = job.spec.world.find_memberships()
+        self._display.job_started(*details, excluded_nodes=excluded_nodes, memberships=memberships)
         if job.number in self._restarts:
             job = self._restarts[job.number].adapt(replace(job, resumed=None))
             try:

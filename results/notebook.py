@@ -22,6 +22,7 @@ from decentral.results.analysis.compare import (
     compare_arms,
     swept_values,
 )
+from decentral.results.analysis.counted_nodes import describe_counted_nodes
 from decentral.results.analysis.fairness import list_warnings
 from decentral.results.analysis.local_evaluation import describe_local_evaluation
 from decentral.results.analysis.own_evaluation import describe_own_evaluation
@@ -81,7 +82,12 @@ class Results:
         return f'{table}\n<p class="{classes}">{escape(note)}</p>' if note else table
 
     def _describe_caveats(self) -> str:
-        describers = (describe_local_evaluation, describe_own_evaluation, describe_server_model)
+        describers = (
+            describe_local_evaluation,
+            describe_own_evaluation,
+            describe_server_model,
+            describe_counted_nodes,
+        )
         notes = [describe(self.logs) for describe in describers]
         return " ".join([*filter(None, notes), *list_warnings(self.logs)])
 

@@ -19,13 +19,15 @@ The node's half is ``decentral.node.stoppable_communicator``.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from math import fsum
 from operator import itemgetter
+from types import MappingProxyType
 from typing import Any, ClassVar
 
-from decentral import INFINITE_NS
+from decentral import INFINITE_NS, NS_PER_S
 from decentral.clock.timekeeper import ALWAYS, DROP_QUEUE, IF_READY, LogicalProcess, Timekeeper
+from decentral.membership import ALWAYS_COUNTS, Membership
 from decentral.network.links import Links
 from decentral.node.timekeeper_protocol import AdvanceRequest, ScoreReport, TargetReached, TimedScore
 from decentral.state import Stateful
@@ -36,22 +38,34 @@ class TargetWatch(Stateful):
     """Finds the first evaluation time at which the mean metric of the nodes meets the target.
 
     The result is the time that ``results/analysis/target_times.py`` later computes from the logs.
-    Each node contributes its latest evaluation. There is no mean while any node's metric is not finite.
+    Each node that counts contributes its latest evaluation. There is no mean while no node counts, or while
+    the metric of such a node is not finite.
 
     Args:
         nodes: The nodes that count toward the mean.
         target: The value that the mean must reach.
         higher_is_better: Whether the mean must be at least the target, rather than at most the target.
+        memberships: The period in which each node counts. By default, a node always counts.
+        change_points_ns: The evaluation times to check even if no node reports an evaluation for them.
     """
 
-    NOT_SAVED: ClassVar[str] = "_target _higher_is_better"
+    NOT_SAVED: ClassVar[str] = "_target _higher_is_better _memberships"
 
-    def __init__(self, nodes: Collection[int], target: float, *, higher_is_better: bool) -> None:
+    def __init__(
+        self,
+        nodes: Collection[int],
+        target: float,
+        *,
+        higher_is_better: bool,
+        memberships: Mapping[int, Membership] = MappingProxyType({}),
+        change_points_ns: Collection[int] = (),
+    ) -> None:
+        self._memberships = memberships
         self._target, self._higher_is_better = target, higher_is_better
         self._curves: dict[int, list[TimedScore]] = {node: [] for node in nodes}
         # For each node, the time before which it has reported all evaluations.
         self._known_before_ns = dict.fromkeys(nodes, 0)
-        self._unchecked_ns: set[int] = set()  # The evaluation times that have not been checked yet.
+        self._unchecked_ns = set(change_points_ns)  # The evaluation times that have not been checked yet.
         self._checked_ns: set[int] = set()
 
     def add(self, report: ScoreReport) -> int | None:
@@ -78,9 +92,13 @@ class TargetWatch(Stateful):
     def _is_met(self, at_ns: int) -> bool:
         """Return whether the mean of the nodes' latest evaluations at the time ``at_ns`` meets the target."""
         # Every curve starts at time 0.
-        latest = [curve[bisect_right(curve, at_ns, key=itemgetter(0)) - 1] for curve in self._curves.values()]
+        latest = [
+            curve[bisect_right(curve, at_ns, key=itemgetter(0)) - 1]
+            for node, curve in self._curves.items()
+            if self._memberships.get(node, ALWAYS_COUNTS).covers(at_ns / NS_PER_S)
+        ]
         shares = [score / len(latest) for _, score in latest if score is not None]
-        return len(shares) == len(latest) and bool(
+        return 0 < len(shares) == len(latest) and bool(
             meets_target(fsum(shares), self._target, higher_is_better=self._higher_is_better)
         )
 

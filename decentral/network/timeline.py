@@ -420,6 +420,13 @@ class Timeline:
             )
         return self._schedules[node]
 
+    def list_away_times_s(self, node: int) -> list[float]:
+        """Return the times at which ``node`` alternately goes offline and returns."""
+        schedule = self.compute_schedule(node)
+        absences = () if schedule is None else schedule.absences
+        times_ns = [at_ns for absence in absences for at_ns in (absence.from_ns, absence.until_ns)]
+        return [at_ns / NS_PER_S for at_ns in times_ns if at_ns < INFINITE_NS]
+
     @cached_property
     def _compute_periods(self) -> list[_ResolvedPeriod]:
         return [each for each in self._periods if each[0].away or each[0].compute_factor != 1.0]

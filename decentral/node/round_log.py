@@ -21,6 +21,7 @@ class RoundLog:
         has_staleness: Whether received messages can be stale.
         round_ns: The training time per round of a node with normal speed. Together with the round's pauses,
             it is the unit of staleness. It is None on a server, which counts its own rounds.
+        is_real_time: Whether the unit of staleness is instead the measured duration of the current round.
         now: Returns the node's time in nanoseconds.
         counts_bytes: Whether the node is an evaluated server, which logs the bytes that it has received.
 
@@ -39,6 +40,7 @@ class RoundLog:
         *,
         has_staleness: bool,
         round_ns: int | None,
+        is_real_time: bool = False,
         now: Callable[[], int],
         counts_bytes: bool,
     ) -> None:
@@ -46,6 +48,7 @@ class RoundLog:
         self._clock = clock
         self._has_staleness = has_staleness
         self._round_ns = round_ns
+        self._is_real_time = is_real_time
         self._now = now
         self.counts_bytes = counts_bytes
         self.received_bytes = 0
@@ -53,10 +56,11 @@ class RoundLog:
         self.unused_round_sum: float = 0
         self.start_round()
 
-    def start_round(self) -> None:
-        """Forget the values of the previous round."""
+    def start_round(self, start_ns: int = 0) -> None:
+        """Forget the values of the previous round, and note when the new round starts."""
         self.fields: dict[str, Value] = {}
         self.paused_ns = 0
+        self._start_ns = start_ns
         self._staleness: list[float] = []
         self._applied_staleness: list[float] = []  # It counts only if no update has reported a staleness.
 
@@ -96,8 +100,9 @@ class RoundLog:
         if self.counts_bytes:
             self.fields["received_bytes"] = self.received_bytes
         staleness = self._staleness or self._applied_staleness
-        if self.paused_ns and self._round_ns:
-            staleness = [age * self._round_ns / (self._round_ns + self.paused_ns) for age in staleness]
+        if self._round_ns and (self.paused_ns or self._is_real_time):
+            unit_ns = self._now() - self._start_ns if self._is_real_time else self._round_ns + self.paused_ns
+            staleness = [age * self._round_ns / max(1, unit_ns) for age in staleness]
         self._node_log.log_round(
             self._clock.round,
             train_ns=self._clock.train_ns,

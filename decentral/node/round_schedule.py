@@ -31,6 +31,7 @@ class Schedule:
         evaluates_after_training: Whether to evaluate the model after local training, not after averaging.
         evaluates_server: Whether the job's results are the model and the rounds of its server.
         round_ns: The training time per round of a node with normal speed, if it is known.
+        is_real_time: Whether the job runs in real time, where ``round_ns`` has no effect on the rounds.
     """
 
     max_rounds: int | None
@@ -42,6 +43,7 @@ class Schedule:
     evaluates_after_training: bool = False
     evaluates_server: bool = False
     round_ns: int | None = None
+    is_real_time: bool = False
 
     @property
     def may_interrupt_round(self) -> bool:

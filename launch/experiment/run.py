@@ -31,6 +31,7 @@ from decentral.launch.experiment.schema import (
     RunSettings,
     TrainSettings,
 )
+from decentral.membership import Membership, find_membership
 from decentral.mixing import Fragmenter, Mixer
 from decentral.network.model import NetworkModel
 from decentral.network.server_link import Server
@@ -196,6 +197,17 @@ class WorldSpec:
     def evaluated(self) -> set[int]:
         """The participants whose models are evaluated: the honest nodes, or the server."""
         return {self.nodes} if self.evaluates_server else set(range(self.nodes)) - self.adversaries
+
+    def find_memberships(self) -> dict[int, Membership]:
+        """Return the period in which each node counts in the metrics, or {} if the nodes always count."""
+        if self.timeline is None or self.evaluates_server:
+            return {}
+        away_s = {node: self.timeline.list_away_times_s(node) for node in range(self.nodes)}
+        return {
+            node: find_membership(times, self.run.time_limit_s)
+            for node, times in away_s.items()
+            if times and node not in self.adversaries
+        }
 
     @property
     def participants(self) -> int:

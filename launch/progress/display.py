@@ -30,6 +30,7 @@ from decentral.errors import PreflightError
 from decentral.launch.progress.job_length import JobLength
 from decentral.launch.progress.pace import RecentPace, Work
 from decentral.launch.run_folder.folder import RunFolder
+from decentral.membership import ALWAYS_COUNTS, Membership
 from decentral.notes import Note
 from decentral.system import enable_redrawing
 from decentral.training.interfaces import Scores
@@ -118,6 +119,7 @@ class JobProgress:
     most_evaluated_rounds: int = 0  # the most rounds that a node had finished at one of its evaluations
     rounds_before_resume: int = 0  # summed over the nodes
     silent_since_resume: set[int] = field(default_factory=set)  # node IDs
+    memberships: Mapping[int, Membership] = field(default_factory=dict)  # when the nodes count in the mean
 
     @property
     def is_estimate(self) -> bool:
@@ -162,38 +164,46 @@ class JobProgress:
     def latest_metric(self) -> tuple[str, float, float] | None:
         """Return the metric's name, mean value and time at the latest evaluation that all nodes finished.
 
-        Lost and excluded nodes do not count. Return None if no evaluation is complete yet.
+        Lost and excluded nodes do not count, and neither do nodes that have not joined yet or have left for
+        good. Return None if no evaluation is complete yet.
         """
         left_out = {*self.lost, *self.excluded_nodes}
         nodes = [node for node in range(self.nodes) if node not in left_out]
         if all(node in self.final_scores for node in nodes):
-            results = [self.final_scores[node] for node in nodes]
+            results = {node: self.final_scores[node] for node in nodes}
         else:
             results = self._latest_complete(nodes)
-        values = [result.value for result in results if result.value is not None]
-        return (self.metric, fmean(values), max(result.time_s for result in results)) if values else None
+        time_s = max((result.time_s for result in results.values()), default=0.0)
+        counted = [results[node] for node in self._select_members(results, time_s)]
+        values = [result.value for result in counted if result.value is not None]
+        return (self.metric, fmean(values), time_s) if values else None
 
-    def _latest_complete(self, nodes: Sequence[int]) -> list[NodeScore]:
+    def _select_members(self, nodes: Iterable[int], time_s: float) -> list[int]:
+        return [node for node in nodes if self.memberships.get(node, ALWAYS_COUNTS).covers(time_s)]
+
+    def _latest_complete(self, nodes: Sequence[int]) -> dict[int, NodeScore]:
         """Return each node's result in the latest periodic evaluation that all ``nodes`` have finished.
 
-        The list is empty if there is no such evaluation yet. Stored results of earlier evaluations are
-        deleted.
+        The result is empty if there is no such evaluation yet. Stored results of earlier evaluations are
+        deleted. Nodes that do not count at present are not waited for.
 
         In emulated time, a node skips an evaluation if its model has not changed, for example because it has
         finished training. The node's previous result is then used.
         """
-        if not all(node in self.scores for node in nodes):
-            return []
-        active = [node for node in nodes if self.by_rounds or node not in self.final_scores]
+        newest_s = max((history[-1].time_s for history in self.scores.values()), default=0.0)
+        members = self._select_members(nodes, newest_s)
+        if not all(node in self.scores for node in members):
+            return {}
+        active = [node for node in members if self.by_rounds or node not in self.final_scores]
         point = min((self.scores[node][-1].point for node in active), default=inf)
-        results = []
-        for node in nodes:
+        results = {}
+        for node in self.scores.keys() & nodes:
             history = self.scores[node]
             count = bisect_right(history, point, key=attrgetter("point"))
             if not count:  # The job was resumed after this node had finished that evaluation.
-                return []
+                return {}
             del history[: count - 1]
-            results.append(history[0])
+            results[node] = history[0]
         return results
 
     def format_metric(self, *, with_time: bool = False) -> str:
@@ -352,16 +362,18 @@ class Progress:
         metric: str = "loss",
         *,
         excluded_nodes: Collection[int] = (),
+        memberships: Mapping[int, Membership] | None = None,
     ) -> None:
         """Record that a job has started.
 
         Later progress events apply to this job until ``select_job`` is called.
 
         The display shows the mean of ``metric`` over the nodes. This mean leaves out ``excluded_nodes``, such
-        as attackers.
+        as attackers. ``memberships`` says when the nodes count that join late or leave for good.
         """
         job = self.jobs[arm, seed] = self._selected = self._create_job(arm, seed, nodes, max_rounds)
         job.metric, job.excluded_nodes = metric, excluded_nodes
+        job.memberships = memberships or {}
         job.state, job.started_s = "running", self.now()
         up_to = f", up to {max_rounds} rounds" if max_rounds and not job.is_estimate else ""
         self._notify(f"{self.format_title(job)}: started, {nodes} nodes{up_to}")

@@ -40,6 +40,7 @@ from decentral.launch.trainers.local import LocalLearning, load_learning
 from decentral.launch.trainers.step_settings import get_step_settings
 from decentral.launch.trainers.untrained_functions import UntrainedFunctions, load_real_learning
 from decentral.launch.worker.server import ModelWithoutData, ServerListener, SilentListener, SkippedEvaluation
+from decentral.membership import list_change_points_ns
 from decentral.messages import Message
 from decentral.network.bandwidth_sharing import preload_machine_code
 from decentral.network.links import Links
@@ -176,9 +177,8 @@ class Workload:
         if self.evaluation_interval_ns is not None:
             fields["test_every_s"] = self.evaluation_interval_ns / NS_PER_S
         timeline = None if self.is_server(node) else self.world.timeline
-        if timeline is not None and (pace := timeline.compute_schedule(node)) is not None:
-            times_ns = [at_ns for absence in pace.absences for at_ns in (absence.from_ns, absence.until_ns)]
-            fields["away_s"] = [at_ns / NS_PER_S for at_ns in times_ns if at_ns < INFINITE_NS]
+        if timeline is not None and timeline.compute_schedule(node) is not None:
+            fields["away_s"] = [*timeline.list_away_times_s(node)]
         sample_count = 0 if self.is_server(node) and not self.world.centralized else self.learning.rows[node]
         return {**self.world.log_header, **fields, "shard": sample_count, "start_unix_s": time.time()}
 
@@ -395,6 +395,7 @@ def build_participant(
             evaluates_after_training=world.evaluates_after_training and not is_server,
             evaluates_server=world.evaluates_server,
             round_ns=world.compute.nominal_ns,
+            is_real_time=run.clock == "wall",
         ),
         synchronous=algorithm.synchronous,
         traffic=traffic,
@@ -535,8 +536,16 @@ class Emulation:
         self._links = Links(network, traced_ns) if timeline is None else ChangingLinks(timeline, traced_ns)
         watch = None
         if world.stop_target is not None:
-            metric = world.outline.metric
-            watch = TargetWatch(world.evaluated, world.stop_target, higher_is_better=metric.higher_is_better)
+            memberships = world.find_memberships()
+            step_ns = workload.evaluation_interval_ns
+            assert step_ns is not None
+            watch = TargetWatch(
+                world.evaluated,
+                world.stop_target,
+                higher_is_better=world.outline.metric.higher_is_better,
+                memberships=memberships,
+                change_points_ns=list_change_points_ns(memberships.values(), step_ns, world.run.time_limit_s),
+            )
         server = n if world.has_asynchronous_server else None
         if watch is None and server is None:
             self.timekeeper = (RealTimekeeper if is_real_time else Timekeeper)(self._links, **options)

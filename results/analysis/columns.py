@@ -42,6 +42,7 @@ class Column:
 COLUMNS = (
     Column("node_avg", "node_avg", "final", "metric", terminal=1, over_nodes=True),
     Column("avg_model", "avg_model", "final", "metric", terminal=5),
+    Column("node_avg_all", "mean over all nodes", "extra", "metric"),
     Column("trained_avg", "after local steps", "extra", "metric", over_nodes=True),
     Column("backdoor", "backdoor success (%)", "extra", "percent", terminal=2, over_nodes=True),
     Column("membership", "membership inference (AUC)", "leakage", "auc", terminal=3),

@@ -26,6 +26,7 @@ import pandas as pd
 
 from decentral.results.analysis import link_statistics, metrics, statistics, target_times
 from decentral.results.analysis.columns import TARGET_COLUMNS, list_columns
+from decentral.results.analysis.counted_nodes import select_counted_rows
 from decentral.results.analysis.recorded import average_last_values, list_field_columns
 from decentral.results.analysis.statistics import Estimate, Floats, average_over_seeds
 from decentral.results.reading.run_data import JOB, Run
@@ -72,7 +73,7 @@ def build_summary(run: Run) -> pd.DataFrame:
           prefix, as in ``sweep.nodes``.
         * The ``TARGET_ESTIMATES`` of each arm, and the task's other metrics, such as ``test_auc``.
         * The last values of the recorded fields, such as ``recorded.norm``.
-        * ``trained_avg`` and ``backdoor``, if some job has them.
+        * ``node_avg_all``, ``trained_avg`` and ``backdoor``, if some job has them.
     """
     seeds = summarize_jobs(run).assign(row="seed", n=1)
     arms = compare_arms(run).assign(row="arm")
@@ -381,7 +382,7 @@ def compare_pairs(run: Run) -> pd.DataFrame:
 
 
 def collect_final_metrics(run: Run) -> pd.DataFrame:
-    """Return each node's final metric, as a table with the columns arm, seed, node and score.
+    """Return each counted node's final metric, as a table with the columns arm, seed, node and score.
 
     The table covers the same jobs as the arms' means (see ``select_counted_jobs``).
     """
@@ -392,7 +393,8 @@ def collect_final_metrics(run: Run) -> pd.DataFrame:
     at_round = values.loc[values["basis"] == LAST_ROUND, [*JOB, "round"]].astype({"round": np.int64})
     others = run.evaluations.merge(at_round, on=[*JOB, "round"]).drop_duplicates([*JOB, "node"], keep="first")
     parts = [part for part in (finals, others) if len(part)]
-    return (pd.concat(parts) if parts else finals)[[*JOB, "node", "score"]].reset_index(drop=True)
+    rows = select_counted_rows(run, pd.concat(parts) if parts else finals, JOB)
+    return rows[[*JOB, "node", "score"]].reset_index(drop=True)
 
 
 def _tabulate_jobs(run: Run) -> pd.DataFrame:

@@ -4,7 +4,8 @@
 job has an evaluation. A diverged node is counted in ``nonfinite`` and makes ``node_avg``, ``node_std`` and
 ``worst`` NaN, because omitting the node would favor the algorithm. A node with a finite model but an
 undefined metric is counted in ``undefined`` and also makes them NaN. The exception is a node whose test
-samples make the metric undefined for every algorithm. Such a node is left out.
+samples make the metric undefined for every algorithm. Such a node is left out. So is a node that has not
+joined yet or has left for good (``counted_nodes``).
 
 **Over seeds.** The module ``statistics`` has the means, their confidence intervals and the tests.
 
@@ -24,6 +25,7 @@ import numpy.typing as npt
 import pandas as pd
 
 from decentral.results.analysis.columns import COLUMNS, list_columns
+from decentral.results.analysis.counted_nodes import count_absent_nodes, select_counted_rows
 from decentral.results.reading.forward_fill import forward_fill, forward_fill_in_parts
 from decentral.results.reading.run_data import COUNTERS, JOB, NODE, Run
 
@@ -124,16 +126,35 @@ def aggregate_nodes(run: Run, rows: pd.DataFrame, by: list[str]) -> pd.DataFrame
     Returns:
         A table with the columns ``by`` and these columns:
 
-        * ``nodes`` and ``expected``: how many nodes have a row, and how many should have one. ``complete``
-          says whether no node is missing.
+        * ``nodes`` and ``expected``: how many counted nodes have a row, and how many should have one.
+          ``complete`` says whether no counted node is missing.
         * ``nonfinite`` and ``undefined``: how many nodes have diverged, and how many have an undefined
           metric.
         * ``node_avg``, ``node_std``, ``best`` and ``worst``: statistics of the primary metric.
+        * ``node_avg_all``: the mean that also includes the nodes that have not joined yet or have left for
+          good. It is NaN if the run has no such nodes.
         * ``trained_avg``: the mean metric of the nodes' current models, including their latest local
           training. It is NaN if no node has trained since it last averaged.
         * ``backdoor``: the mean success rate of the backdoor attack, or NaN without such an attack.
         * ``test_loss``, ``time_s``, ``total_bytes`` (sent) and ``made_bytes`` (enqueued): means over the
-          nodes. So are the task's other metrics, such as ``test_auc``.
+          nodes. So are the task's other metrics, such as ``test_auc``. The time and the traffic include the
+          nodes that do not count.
+    """
+    table = _aggregate_rows(run, rows, by)
+    if not run.has_changing_members:
+        return table.assign(node_avg_all=np.nan).reset_index()
+    latest_s = rows.groupby(by, observed=True, sort=True)["time_s"].max()
+    counted = _aggregate_rows(run, select_counted_rows(run, rows, by), by, latest_s)
+    kept = {name: table[name] for name in ("time_s", "total_bytes", "made_bytes")}
+    return counted.assign(node_avg_all=table["node_avg"], **kept).reset_index()
+
+
+def _aggregate_rows(
+    run: Run, rows: pd.DataFrame, by: list[str], latest_s: pd.Series[float] | None = None
+) -> pd.DataFrame:
+    """Return the statistics of ``aggregate_nodes`` over all ``rows``, indexed by the columns ``by``.
+
+    With ``latest_s``, the time of each group, only the nodes that count at that time are expected.
     """
     rows = rows.assign(present=rows["trained_score"].fillna(rows["score"]))
     groups = rows.groupby(by, observed=True, sort=True)
@@ -152,14 +173,20 @@ def aggregate_nodes(run: Run, rows: pd.DataFrame, by: list[str]) -> pd.DataFrame
     others = [name for name in dict.fromkeys(["test_loss", *list_other_metrics(run)]) if name in rows]
     for name in (*others, "time_s", "total_bytes", "made_bytes"):
         table[name] = groups[name].mean().where(groups[name].count() == table["nodes"])
-    table = table.reset_index()
-    table["expected"] = _expected_node_counts(run, table)
+    absent: Any = 0
+    if latest_s is not None:  # Keep the groups in which no node counts.
+        table = table.reindex(latest_s.index)
+        counts = ["nodes", "undefined", "nonfinite", "incomparable"]
+        table[counts] = table[counts].astype(np.float64).fillna(0).astype(np.int64)
+        absent = count_absent_nodes(run, latest_s)
+    keys = table.index.to_frame()
+    table["expected"] = np.array(_expected_node_counts(run, keys), dtype=np.int64) - absent
     table["complete"] = table["nodes"] >= table["expected"]
     biased_columns = [column.name for column in COLUMNS if column.over_nodes and not column.allows_divergence]
-    table.loc[table.pop("incomparable"), biased_columns] = np.nan
+    table.loc[table.pop("incomparable") > 0, biased_columns] = np.nan
     table.loc[table["nonfinite"] > 0, others] = np.nan
     # A single model has no spread over nodes.
-    table.loc[table["arm"].isin(run.server_model_arms), ["node_std", "best", "worst"]] = np.nan
+    table.loc[keys["arm"].isin(run.server_model_arms), ["node_std", "best", "worst"]] = np.nan
     table.loc[~table["complete"], list({*NODE_STATISTICS, *others})] = np.nan
     return table
 

@@ -1,8 +1,8 @@
 """Average the fields that algorithms log with ``node.record`` over the nodes of each job.
 
 A mean includes only the nodes that recorded the field, so a missing value never counts as 0. Byzantine nodes
-and lost nodes are left out, as they are for the metrics. If a node recorded NaN, infinity or None, the mean
-is NaN, because omitting that node could hide a divergence.
+and lost nodes are left out, but nodes that have left for good keep their last value. If a node recorded NaN,
+infinity or None, the mean is NaN, because omitting that node could hide a divergence.
 
 A field of the server (``server.NAME``) is treated like a field that only one node records.
 """

@@ -9,8 +9,8 @@ arm.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
@@ -18,6 +18,8 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from decentral.membership import ALWAYS_COUNTS, Membership
+from decentral.results.analysis.counted_nodes import select_counted_rows
 from decentral.results.analysis.metrics import Grid, _expected_node_counts, select_curve_rows
 from decentral.results.analysis.statistics import (
     MIN_SEEDS_FOR_CI,
@@ -69,7 +71,10 @@ def find_target(run: Run) -> Target | None:
         last = (
             rows[rows["arm"] == arm].sort_values("time_s", kind="stable").drop_duplicates(NODE, keep="last")
         )
+        last = select_counted_rows(run, last, JOB)
         if len(last) and last["score"].notna().all():
+            if run.has_changing_members:  # The seeds may have different numbers of nodes.
+                last = last.groupby("seed")[["score"]].mean()
             final_values.append(float(last["score"].mean()))
     if not final_values or math.isnan(initial):
         return None
@@ -133,12 +138,14 @@ def time_to_target(run: Run, target: float) -> pd.DataFrame:
 def find_crossings(run: Run, target: float) -> pd.DataFrame:
     """Return, for each job, the two evaluation times between which the mean metric reached ``target``.
 
-    The mean over nodes is checked whenever any node is evaluated, using the latest evaluation of every node.
+    The mean over nodes is checked whenever any node is evaluated, using the latest evaluation of every node
+    that counts at that time.
 
     Returns:
         One row per job that has evaluations, with arm, seed, ``below_s`` and ``time_s``, in seconds on the
             run's clock. ``below_s`` is the last evaluation time before the target was met, or 0 if there is
-            none. ``time_s`` is the first time at which the target was met. It is infinite if the target was
+            none. If the target was met only because nodes left, it is the time of the departure.
+            ``time_s`` is the first time at which the target was met. It is infinite if the target was
             never reached. It is NaN if the outcome is unknown, because the job did not run to its end or the
             mean is sometimes undefined.
 
@@ -164,6 +171,8 @@ class MeanCurve:
         previous_s: for each time, when the nodes that are evaluated then had last been evaluated. They may
             have been this good at any time since.
         is_conclusive: whether the job ran to its end with a defined metric.
+        departures: for each time, the first departure of a node since the previous time, and the mean
+            that still includes the nodes that have left since then. None if all nodes always count.
     """
 
     times_s: Grid
@@ -171,12 +180,19 @@ class MeanCurve:
     means: npt.NDArray[np.float64]
     higher_is_better: bool
     is_conclusive: bool
+    departures: tuple[Grid, npt.NDArray[np.float64]] | None = None
 
     def find_crossing(self, target: float) -> tuple[float, float]:
         """Return ``below_s`` and ``time_s`` as ``time_to_target`` describes them."""
         met = meets_target(self.means, target, higher_is_better=self.higher_is_better)
         if met.any():
-            return self.previous_s[met.argmax()], self.times_s[met.argmax()]
+            first = met.argmax()
+            below_s = self.previous_s[first]
+            if self.departures is not None:
+                left_s, mean = (values[first] for values in self.departures)
+                if not meets_target(mean, target, higher_is_better=self.higher_is_better):
+                    below_s = max(below_s, left_s)
+            return below_s, self.times_s[first]
         return self.times_s.max(initial=0.0), math.inf if self.is_conclusive else math.nan
 
 
@@ -202,7 +218,34 @@ def trace_mean_curves(run: Run) -> dict[tuple[str, int], MeanCurve]:
         times_s, previous_s, means = values[positions.get(job, [])].T
         is_conclusive = job in ended and not is_undefined
         curves[job] = MeanCurve(times_s, previous_s, means, bool(run.metric.higher_is_better), is_conclusive)
+    for each in run.jobs:
+        if each.memberships and (job := (each.arm, each.seed)) in positions:
+            job_rows = rows[(rows["arm"] == each.arm) & (rows["seed"] == each.seed)]
+            if job_rows["node"].nunique() >= jobs["nodes"][job]:
+                curves[job] = _apply_memberships(curves[job], job_rows, dict(each.memberships))
     return curves
+
+
+def _apply_memberships(
+    curve: MeanCurve, rows: pd.DataFrame, memberships: Mapping[int, Membership]
+) -> MeanCurve:
+    """Return the ``curve`` of one job's ``rows`` with only the nodes that count at each time."""
+    times_s = curve.times_s
+    earlier_s = np.append(0.0, times_s[:-1])
+    left_s = times_s.copy()
+    sums, counts = np.zeros((2, 2, len(times_s)))  # The second row includes the nodes that have just left.
+    nodes: Any = rows.groupby("node")
+    for node, own in nodes:
+        membership = memberships.get(node, ALWAYS_COUNTS)
+        scores = np.append(np.nan, own["score"])[np.searchsorted(own["time_s"], times_s, side="right")]
+        is_member = membership.covers(times_s)
+        has_just_left = membership.covers(earlier_s) & ~is_member
+        left_s[has_just_left] = np.minimum(left_s[has_just_left], membership.leave_s)
+        included = np.array([is_member, is_member | has_just_left])
+        sums += np.where(included, scores, 0.0)
+        counts += included
+    means, with_departed = sums / np.where(counts > 0, counts, np.nan)
+    return replace(curve, means=means, departures=(left_s, with_departed))
 
 
 @lru_cache(maxsize=1)

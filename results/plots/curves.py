@@ -24,6 +24,7 @@ _NODE_STATISTICS = ("node_avg", "node_std", "best", "worst")
 _OBSERVER_STATISTICS = ("avg_model", "avg_model_loss", "consensus", "consensus_squared")
 _METRIC_SUFFIXES = {
     "node_avg": "",
+    "node_avg_all": ", all nodes",
     "best": ", best node",
     "worst": ", worst node",
     "avg_model": ", averaged model",
@@ -114,6 +115,7 @@ def _list_builders(run: Run) -> dict[str, Callable[[bool], Curves]]:
         builders[prefix + name] = partial(_build_recorded_field, run, name)
     for build, names in (
         (_build_statistic, _NODE_STATISTICS if len(run.evaluations) else ()),
+        (_build_statistic, ["node_avg_all"] if run.has_changing_members else ()),
         (_build_statistic, _OBSERVER_STATISTICS if len(run.averages) else ()),
         (_build_round_field, [name for name in _ROUND_LABELS if run.rounds[name].notna().any()]),
         (_build_leakage, [name for name in _LEAKAGE_AXES if run.leakage[name].notna().any()]),

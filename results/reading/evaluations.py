@@ -42,7 +42,8 @@ def align_evaluations(
         stopped_s: for each job that was stopped at the target, the time at which it met the target. Its later
             evaluations and its final evaluations are removed, because they depend on when each node stopped.
         intervals_s: the time between the evaluations of each arm. The first evaluation is due after this
-            time, even if no node has logged it. Up to version 0.3.0, every node logged it.
+            time, even if no node has logged it. Up to version 0.3.0, every node logged it. The collection
+            also has the evaluation times that follow a join or a departure.
 
     Returns:
         A copy of ``frames`` with new ``evaluation`` and ``average`` tables. The evaluations during

@@ -12,8 +12,10 @@ from typing import Any
 
 import pandas as pd
 
+from decentral import NS_PER_S
 from decentral.errors import format_ranges
 from decentral.files.names import list_files
+from decentral.membership import Membership, find_membership, list_change_points_ns
 from decentral.network.links import MAX_RECORDED_TRANSFERS
 from decentral.results.reading.evaluations import align_evaluations
 from decentral.results.reading.event_table import EventTable
@@ -58,8 +60,6 @@ class JobReader:
         paths = sorted((int(path.stem), path) for path in list_files(job_folder / "nodes", "*.jsonl"))
         logs = {node: self._read(path) for node, path in paths}
         nodes = nodes or len(logs)
-        intervals_s = {log.header["test_every_s"] for log in logs.values() if "test_every_s" in log.header}
-        self._intervals_s.setdefault(job.arm, set()).update(intervals_s)
         ends = {node: end for node, log in logs.items() for end in log.events_of("end")}
         # A node whose process died after it finished its work does not count as lost.
         finished = {node for node, end in ends.items() if end["reason"] == "done"}
@@ -93,8 +93,11 @@ class JobReader:
         ]
         self._add(job, "away", away)
         # Lost nodes are excluded from all evaluations, including those before the loss.
-        surviving_logs = [log for node, log in logs.items() if node not in lost]
-        self._add_evaluations(job, "evaluation", surviving_logs)
+        surviving_logs = {node: log for node, log in logs.items() if node not in lost}
+        self._add_evaluations(job, "evaluation", list(surviving_logs.values()))
+        limit_s = settings.get("run", {}).get("time_limit_s")
+        job = replace(job, memberships=tuple(_find_memberships(surviving_logs, limit_s).items()))
+        self._add_due_times(job, logs, limit_s)
         for log in map(self._read, job_folder.glob("metrics.jsonl")):
             if not job.evaluates_server:
                 self._add_evaluations(job, "average", [log])
@@ -136,6 +139,15 @@ class JobReader:
             model_bytes=max((log.header.get("model_bytes", 0) for log in logs.values()), default=0),
             rows=tuple(log.header["shard"] for log in logs.values() if log.header.get("shard")),
         )
+
+    def _add_due_times(self, job: Job, logs: Mapping[int, Log], limit_s: float | None) -> None:
+        """Record the evaluation times that the curves of ``job`` need even if no node has logged them."""
+        times_s = self._intervals_s.setdefault(job.arm, set())
+        for step_s in {log.header["test_every_s"] for log in logs.values() if "test_every_s" in log.header}:
+            points_ns = list_change_points_ns(
+                dict(job.memberships).values(), round(step_s * NS_PER_S), limit_s
+            )
+            times_s.update([step_s, *(at_ns / NS_PER_S for at_ns in points_ns)])
 
     def _add_evaluated_server(
         self, job: Job, log: Log, rounds: Mapping[int, list[Event]]
@@ -257,6 +269,18 @@ class JobReader:
         name = headers[0]["metric"] if headers else ""
         events = [event for log in logs for event in log.events_of("evaluation")]
         self._add(job, kind, events, score=f"test_{name}", trained_score=f"trained_{name}")
+
+
+def _find_memberships(logs: Mapping[int, Log], limit_s: float | None) -> dict[int, Membership]:
+    """Return the membership of each evaluated node that joins late, or leaves before the last evaluation."""
+    evaluations = {node: log.events_of("evaluation") for node, log in logs.items()}
+    last_s = max((event["time_s"] for events in evaluations.values() for event in events), default=0.0)
+    found = {node: find_membership(log.header.get("away_s", ()), limit_s) for node, log in logs.items()}
+    return {
+        node: membership
+        for node, membership in found.items()
+        if evaluations[node] and not (membership.covers(0.0) and membership.covers(last_s))
+    }
 
 
 def _with_central_training(rounds: Sequence[Event], server: Log) -> list[Event]:

@@ -14,6 +14,7 @@ from decentral.files.run_records import (
     ManifestRecord,
     ResolvedRecord,
 )
+from decentral.membership import Membership
 from decentral.results.reading.log_file import Event
 
 DAMAGED = "damaged"
@@ -95,6 +96,7 @@ class Job:
             The job's evaluations end there, and it has no final evaluation.
         evaluates_server: whether only the job's server is evaluated. The server has the number ``nodes``.
         origin: in a combined run, the job's run folder and the name of its arm there. ``folder`` is absolute.
+        memberships: each evaluated node that joins late or leaves for good, with the period when it counts.
     """
 
     arm: str
@@ -117,6 +119,7 @@ class Job:
     evaluates_server: bool = False
     origin: tuple[Path, str] | None = None
     model_bytes: int = 0
+    memberships: tuple[tuple[int, Membership], ...] = ()
 
     @property
     def living(self) -> int:
@@ -307,6 +310,11 @@ class Run:
     def has_many_nodes(self) -> bool:
         """Whether any job has more than ``MAX_DETAILED_NODES`` nodes."""
         return any(job.nodes > MAX_DETAILED_NODES for job in self.jobs)
+
+    @property
+    def has_changing_members(self) -> bool:
+        """Whether any evaluated node joins late or leaves for good."""
+        return any(job.memberships for job in self.jobs)
 
     @property
     def arms(self) -> tuple[str, ...]:

@@ -13,6 +13,7 @@ from decentral.errors import join_with_and
 from decentral.notes import Note
 from decentral.results.analysis.assumptions import describe_network_assumptions
 from decentral.results.analysis.compare import compare_arms, drop_upper_bounds, find_fastest_arm
+from decentral.results.analysis.counted_nodes import describe_counted_nodes
 from decentral.results.analysis.fairness import list_warnings
 from decentral.results.analysis.local_evaluation import describe_local_evaluation
 from decentral.results.analysis.metrics import select_curve_rows
@@ -79,7 +80,7 @@ def summarize_for_terminal(run: Run) -> TerminalSummary:
         shown = "time to the target in seconds" if run.stopped_jobs else f"final {run.metric.title}"
         sentences.append(f"The table shows the {shown}.")
     sentences += [describe_local_evaluation(run), describe_server_model(run), *describe_outdated_clients(run)]
-    sentences.append(describe_own_evaluation(run))
+    sentences += [describe_own_evaluation(run), describe_counted_nodes(run)]
     star_meaning = (
         "best result of its arm"
         if sweep_run is run and has_hyperparameters(run)

@@ -34,6 +34,7 @@ from decentral.results.analysis.compare import (
     is_comparable,
     order_arms,
 )
+from decentral.results.analysis.counted_nodes import describe_counted_nodes
 from decentral.results.analysis.fairness import list_warnings
 from decentral.results.analysis.local_evaluation import describe_local_evaluation, list_local_arms
 from decentral.results.analysis.metrics import LEAKAGE, select_final_rows
@@ -232,7 +233,10 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         notes=[
             *list_warnings(run),
             *filter(None, [describe_lack_of_learning(run), tables.describe_stopped_jobs(run)]),
-            *filter(None, [describe_local_evaluation(run), describe_server_model(run)]),
+            *filter(
+                None,
+                [describe_local_evaluation(run), describe_server_model(run), describe_counted_nodes(run)],
+            ),
             *filter(None, [tables.describe_evaluation_after_training(run), describe_own_evaluation(run)]),
             *(note for note in plan_notes if note not in tcp_estimates),
             *describe_outdated_clients(run),

@@ -6,6 +6,7 @@ import pytest
 
 from decentral import INFINITE_NS
 from decentral.clock.target_stop import TargetWatch
+from decentral.membership import Membership
 from decentral.node.timekeeper_protocol import ScoreReport, TimedScore
 
 
@@ -60,3 +61,10 @@ def test_lost_node_is_also_left_out_of_earlier_means() -> None:
     assert watch.add(report(1, 20, {0: 0.1, 10: 0.1})) is None
     watch.lose(1)
     assert watch.add(report(0, 30, {20: 0.3})) == 10
+
+
+def test_departure_can_meet_the_target_although_no_model_changes() -> None:
+    memberships = {0: Membership(0, 15e-9)}
+    watch = TargetWatch([0, 1], 0.5, higher_is_better=True, memberships=memberships, change_points_ns=[20])
+    assert watch.add(report(0, 40, {0: 0.1})) is None
+    assert watch.add(report(1, 40, {0: 0.1, 10: 0.6})) == 20

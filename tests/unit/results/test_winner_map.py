@@ -9,7 +9,7 @@ from statistics import geometric_mean
 import pytest
 
 from decentral.results.analysis.rankings import rank_cell
-from decentral.results.plots.winner_map import Outcome, compare_in_cell, plot_winner_map
+from decentral.results.plots.winner_map import plot_winner_map
 from decentral.results.reporting.headline import build_headline, explain_headline
 from tests.support.hand_made_runs import ARM_NAMES, make_curve_run, make_network, make_table
 
@@ -40,15 +40,16 @@ def run():
     return make_sweep(first + second)
 
 
-def test_the_released_comparison_gives_each_cell_a_winner_with_its_lead_or_says_why_not(run):
+def test_each_cell_has_a_winner_with_its_lead_or_says_why_not(run):
     ends = [(slow - 1) / fast for fast, slow in zip(FIRST_ARM[0], SECOND_ARM[0], strict=True)]
     ends += [slow / (fast - 1) for fast, slow in zip(FIRST_ARM[0], SECOND_ARM[0], strict=True)]
-    assert [compare_in_cell(run, cell) for cell in CELLS] == [
-        Outcome(("One",), f"{geometric_mean(ends):.2f}{TIMES}"),
-        Outcome(("One", "$Two$"), "tie"),
-        Outcome(("$Two$",), f"≥ 3.00{TIMES}"),
-        Outcome((), "not reached"),
-    ]
+    clear, tied, bounded, unranked = (rank_cell(run, cell) for cell in CELLS)
+    assert [(each.arm, each.is_unbeaten) for each in clear] == [("One", True), ("$Two$", False)]
+    assert clear[1].ratio == pytest.approx(geometric_mean(ends))
+    assert [(each.arm, each.is_unbeaten) for each in tied] == [("One", True), ("$Two$", True)]
+    assert [(each.arm, each.is_bound) for each in bounded] == [("$Two$", False), ("One", True)]
+    assert bounded[1].ratio == pytest.approx(30 / 90**0.5)
+    assert unranked == "not reached"
 
 
 def test_figure_puts_each_outcome_at_its_values_and_states_the_ratio(run):
@@ -103,8 +104,9 @@ def test_lead_is_over_the_closest_other_arm_with_its_best_hyperparameters():
     rates = [{"train.lr": 1}, {"train.lr": 2}]
     variants = [("One", rates[0], (6, 6, 6)), ("One", rates[1], (5, 5, 5)), ("Three", {}, NEVER)]
     variants += [("Two", rates[0], (25, 25, 25)), ("Two", rates[1], (16, 16, 16))]
-    outcome = compare_in_cell(make_sweep(variants, {"train.lr": [1, 2]}), {})
-    assert outcome == Outcome(("One",), f"{geometric_mean([15 / 5, 16 / 4]):.2f}{TIMES}")
+    standings = rank_cell(make_sweep(variants, {"train.lr": [1, 2]}), {})
+    assert [each.arm for each in standings] == ["One", "Two", "Three"]
+    assert standings[1].ratio == pytest.approx(geometric_mean([15 / 5, 16 / 4]))
 
 
 def test_two_seeds_are_ranked_without_a_test_of_significance():
@@ -113,7 +115,6 @@ def test_two_seeds_are_ranked_without_a_test_of_significance():
     assert [(each.arm, each.is_bound) for each in standings] == [("One", False), ("Two", True)]
     assert standings[1].ratio == pytest.approx(30 / 90**0.5)
     assert rank_cell(run, CELLS[1]) == "no comparison"
-    assert compare_in_cell(run, CELLS[0]) == Outcome(("One",), f"≥ 3.00{TIMES}\n(not tested)")
 
 
 def test_cell_with_an_unfinished_job_is_unknown(run):

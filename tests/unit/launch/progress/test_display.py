@@ -17,6 +17,7 @@ from decentral.launch.progress.display import (
     make_display,
 )
 from decentral.launch.progress.hints import CheckpointHint, SlowEvaluationHint
+from decentral.membership import Membership
 from tests.support.manual_display import ManualClock, start_display
 
 
@@ -428,3 +429,18 @@ def test_table_counts_evaluated_models(stream: io.StringIO, clock: ManualClock) 
         display.evaluated(node, 0, {"acc": 0.1}, 0.0)
     display.close()
     assert lines(stream)[-1].endswith("3 models evaluated")
+
+
+def test_mean_neither_includes_nor_waits_for_nodes_that_do_not_count() -> None:
+    progress = Progress()
+    progress.job_started("A", 1, 3, 10, "acc", memberships={0: Membership(0, 3), 1: Membership(5)})
+    for node, score in enumerate((0.1, 0.2, 0.3)):
+        progress.evaluated(node, 0, {"acc": score}, 0.0)
+    job = progress.jobs["A", 1]
+    assert job.latest_metric() == ("acc", pytest.approx(0.2), 0.0)
+    progress.evaluated(2, 4, {"acc": 0.8}, 4.0)
+    assert job.latest_metric() == ("acc", 0.8, 4.0)
+    del job.scores[0]  # After a resume, a node that has left reports nothing.
+    progress.evaluated(1, 1, {"acc": 0.5}, 6.0)
+    progress.evaluated(2, 6, {"acc": 0.9}, 6.0)
+    assert job.latest_metric() == ("acc", pytest.approx(0.7), 6.0)

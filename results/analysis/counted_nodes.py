@@ -1,0 +1,47 @@
+"""Leave out the nodes that have not joined yet or have left for good (see ``decentral.membership``)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+
+from decentral.results.reading.run_data import JOB, NODE, Run
+
+
+def select_counted_rows(run: Run, rows: pd.DataFrame, by: list[str]) -> pd.DataFrame:
+    """Group the evaluations by the columns ``by``, and keep the nodes that count at a group's latest time."""
+    if not run.has_changing_members:
+        return rows
+    times_s = rows.groupby(by, observed=True)["time_s"].transform("max").to_numpy()
+    positions: Any = rows.groupby(NODE, observed=True).indices
+    counts = np.ones(len(rows), dtype=bool)
+    for job in run.jobs:
+        for node, membership in job.memberships:
+            selected = positions.get((job.arm, job.seed, node), [])
+            counts[selected] = membership.covers(times_s[selected])
+    return rows[counts]
+
+
+def count_absent_nodes(run: Run, times_s: pd.Series[float]) -> npt.NDArray[np.int64]:
+    """Return how many nodes do not count at each of ``times_s``, whose index includes arm and seed."""
+    positions: Any = times_s.reset_index(name="latest_s").groupby(JOB, observed=True).indices
+    absent = np.zeros(len(times_s), dtype=np.int64)
+    for job in run.jobs:
+        selected = positions.get((job.arm, job.seed), [])
+        for _, membership in job.memberships:
+            absent[selected] += ~membership.covers(times_s.to_numpy()[selected])
+    return absent
+
+
+def describe_counted_nodes(run: Run) -> str:
+    """Return sentences that say which nodes count, or "" if no evaluated node joins late or leaves."""
+    if not run.has_changing_members:
+        return ""
+    return (
+        "Some nodes join late or leave for good. A node counts in the metrics from its first join until it "
+        "leaves for good, also while it is temporarily offline. The averaged model and the mean over all "
+        "nodes (node_avg_all) always include these nodes."
+    )
