@@ -221,9 +221,7 @@ def task(
             findings=replace(
                 findings,
                 other_buffers=tuple(dict(other_buffers)),
-                misuses_probabilities=loss is None
-                and objective.loss is cross_entropy
-                and _are_probabilities(outputs),
+                misuses_probabilities=loss is None and _misuses_probabilities(outputs, objective.loss),
             ),
             other_statistics=other_statistics,
             other_buffers=other_buffers,
@@ -382,10 +380,12 @@ def _list_other_buffers(module: torch.nn.Module, findings: Findings) -> tuple[Sh
     return _shapes(statistics), _shapes(others)
 
 
-def _are_probabilities(outputs: torch.Tensor) -> bool:
-    """Return whether the outputs for the classes, on axis 1, are non-negative and sum to 1."""
+def _misuses_probabilities(outputs: torch.Tensor, loss: Loss) -> bool:
+    """Return whether ``loss`` is the cross-entropy of logits, although ``outputs`` are probabilities."""
+    if loss is not cross_entropy or (outputs < 0).any():
+        return False
     tolerance = max(1e-5, 2 * torch.finfo(outputs.dtype).eps)
-    return bool((outputs >= 0).all() and ((outputs.double().sum(1) - 1).abs() <= tolerance).all())
+    return bool(((outputs.double().sum(1) - 1).abs() <= tolerance).all())
 
 
 def _example_batch(inputs: AnyArray, size: int) -> torch.Tensor:
