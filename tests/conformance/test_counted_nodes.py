@@ -113,12 +113,10 @@ def test_target_that_only_a_departure_meets_is_not_dated_before_it(tmp_path: Pat
 def test_departure_changes_the_mean_of_a_blocked_synchronous_arm(tmp_path: Path) -> None:
     timeline = [
         {"nodes": [0], "from_s": 2.5, "until_s": 99.0, "away": True},
-        {"nodes": [0], "from_s": 99.0, "away": True},
         {"nodes": [1], "from_s": 11.0, "away": True},
     ]
     blocked = run_experiment(tmp_path, timeline, algorithm="dpsgd", topology="ring")
-    periods = dict.fromkeys(range(6), (0, 11))
-    periods |= dict.fromkeys((0, 2, 3, 4, 5), (0, inf))
+    periods = dict.fromkeys(range(6), (0, inf)) | {1: (0, 11)}
     rows = aggregate_by_time(blocked.logs).set_index("time_s")
     for time_s in (10, 12):
         assert rows["node_avg"][time_s] == pytest.approx(compute_mean(blocked, time_s, periods))

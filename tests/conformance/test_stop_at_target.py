@@ -183,6 +183,19 @@ def test_resumed_job_stops_at_the_same_point(
     assert read_output(tmp_path / "cut") == read_output(tmp_path / "stopped")
 
 
+def test_resume_keeps_the_stop_of_a_job_whose_nodes_join_and_leave(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeline = [
+        {"from_s": 1.5 * ROUND_S, "nodes": [1], "away": True},
+        {"until_s": 2.5 * ROUND_S, "nodes": [2], "away": True},
+    ]
+    config = make_uneven_arm("divshare", timeline=timeline, run={"time_limit_s": 16 * ROUND_S})
+    run_both(config, tmp_path, monkeypatch, 0.3)
+    assert_resume_is_identical(config, tmp_path, monkeypatch)
+    assert read_output(tmp_path / "cut") == read_output(tmp_path / "stopped")
+
+
 @pytest.mark.parametrize("variant", ["dpsgd", pytest.param("adpsgd", marks=pytest.mark.exhaustive)])
 def test_job_can_be_resumed_at_each_step_of_stopping(
     variant: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -37,19 +37,29 @@ def read_ends(job: Path) -> list[dict[str, Any]]:
     return [events(log)[-1] for log in sorted(job.glob("nodes/*.jsonl"))]
 
 
+def counts_at(header: dict[str, Any], time_s: float) -> bool:
+    """Return whether the node with this log header has joined by ``time_s``, and has not left for good."""
+    away_s = header.get("away_s", [])
+    passed = [each for each in away_s if each <= time_s]
+    has_left = len(away_s) % 2 == 1 and passed == away_s
+    return passed != [0] and not has_left
+
+
 def read_curve(job: Path) -> dict[float, float]:
-    """Return the mean distance of the honest survivors at each evaluation time, straight from the logs."""
+    """Return the mean distance of the nodes that count at each evaluation time, straight from the logs."""
     logs = [events(log) for log in sorted(job.glob("nodes/*.jsonl"))]
     nodes = [
         [line for line in log if line["event"] == "evaluation"]
         for log in logs
         if not log[0].get("adversary") and log[-1].get("reason") == "done"
     ]
+    headers = {log[0]["node"]: log[0] for log in logs}
     curve = {}
     for time_s in sorted({line["time_s"] for lines in nodes for line in lines if not line["final"]}):
         known = [[line for line in lines if line["time_s"] <= time_s] for lines in nodes]
         latest = [max(lines, key=lambda line: (line["time_s"], not line["final"])) for lines in known]
-        curve[time_s] = fmean(line["test_distance"] for line in latest)
+        if counted := [line for line in latest if counts_at(headers[line["node"]], time_s)]:
+            curve[time_s] = fmean(line["test_distance"] for line in counted)
     return curve
 
 
