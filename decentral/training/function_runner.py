@@ -239,7 +239,11 @@ def _have_changed(tensors: list[torch.Tensor], originals: list[torch.Tensor]) ->
 def _is_equal(tensor: torch.Tensor, original: torch.Tensor) -> bool:
     if tensor.device != original.device:
         return False
-    return tensor.to_dense().equal(original.to_dense())  # torch cannot compare sparse tensors.
+    tensor = tensor.detach().to_dense()
+    original = original.detach().to_dense()
+    if tensor.is_cpu and tensor.dtype == original.dtype == torch.float32:  # NumPy is four times as fast.
+        return np.array_equal(tensor.numpy(), original.numpy())
+    return tensor.equal(original)
 
 
 def _convert_result(value: Any) -> Any:
