@@ -42,7 +42,7 @@ def add_speeds(jobs: Sequence[JobSpec], hosts: Hosts, facts: _Facts, measurement
     """Time the training of the longest job on the ``hosts``, and return their ``facts`` with the results."""
     longest = max(jobs, key=estimate_work)
     has_assigned_nodes = any(host.has_assigned_nodes for host in hosts.hosts)
-    has_stated_speeds = any(host.share not in (0, 1) for host in hosts.hosts)
+    has_stated_speeds = any(host.share and "share" in host.model_fields_set for host in hosts.hosts)
     if len(hosts.hosts) == 1 or has_assigned_nodes or has_stated_speeds:
         return facts
     if not can_be_timed(longest) or any(job.depends_on_machine_speed for job in jobs):

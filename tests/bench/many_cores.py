@@ -200,7 +200,7 @@ def main():
         lab = None
         if len(options.cores) > 1:
             lab = stack.enter_context(Lab(len(options.cores), shown=[*python_folders(), folder / "python"]))
-            command += ["--hosts", write_hosts(lab, folder / "hosts.toml", python=python)]
+            command += ["--hosts", write_hosts(lab, folder / "hosts.toml", python=python, share=None)]
             logs = [lab.disk(i, str(log)) for i in lab.hosts]
             for i in lab.hosts if options.link_mbps else ():
                 lab.limit_bandwidth(i, options.link_mbps)

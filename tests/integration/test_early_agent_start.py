@@ -100,7 +100,7 @@ def test_config_error_takes_precedence_over_an_unreachable_host(
     lab: Lab, run: Callable[..., Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(PreflightError, match=r"host h3: .*Connection refused"):
-        run((*HOST_NAMES, "h3"))
+        run(("h3",))
     make_validation_fail(lab, monkeypatch)
     with pytest.raises(ConfigError):
         run((*HOST_NAMES, "h3"))

@@ -27,10 +27,12 @@ def write_hosts(
         hosts: the numbers of the hosts to list. The default is all hosts.
         extra: additional keys for individual hosts, by host number.
         **defaults: additional keys for all hosts (``folder``, ``ports``, ...). ``python`` defaults to the
-            current interpreter. With ``python=None``, the hosts create their own environment.
+            current interpreter. With ``python=None``, the hosts create their own environment. With
+            ``share=None``, a run measures the hosts' speeds, which vary because the hosts share their cores.
     """
     lines = ["[defaults]"]
-    lines += _format_keys({"ssh_options": ["-F", str(lab.ssh_config)], "python": sys.executable, **defaults})
+    usual = {"ssh_options": ["-F", str(lab.ssh_config)], "python": sys.executable, "share": 1}
+    lines += _format_keys(usual | defaults)
     for i in hosts or range(1, lab.n + 1):
         keys = {"name": f"h{i}", "address": lab.network.address(i), **(extra or {}).get(i, {})}
         lines += ["", "[[host]]", *_format_keys(keys)]

@@ -160,3 +160,8 @@ def test_a_repetition_is_placed_anew_if_the_stored_placement_is_useless(host_cou
     facts = {host.name: {"cpu": "Xeon"} for host in hosts.hosts}
     measurements = GivenMeasurements(hosts, odd_hosts=odd_hosts)
     assert find_needed_placements(original, jobs, hosts, facts, measurements) == {}
+
+
+def test_a_share_of_one_in_the_hosts_file_keeps_the_placement_equal():
+    measurements = GivenMeasurements(make_hosts(3, 2, share=1), slowdowns={"h2": 10})
+    assert count_nodes(place(make_jobs([100], nodes=6), measurements)) == {"h1": 2, "h2": 2, "h3": 2}
