@@ -32,7 +32,7 @@ def plan_safe_turns(
     jobs: Sequence[JobSpec], hosts: Hosts, facts: _Facts, trial: RoundingTrial
 ) -> dict[tuple[str, int], int]:
     """Return the result of ``plan_turns``, unless the results of a job would then depend on other jobs."""
-    names = [host.name for host in hosts.hosts if facts[host.name].get("node_share") != 0]
+    names = [host.name for host in hosts.hosts if facts.get(host.name, {}).get("node_share") != 0]
     if len(jobs) == 1 or len(names) == 1 or not _check_same_rounding(jobs, names, trial):
         return {}
     return plan_turns(jobs)
