@@ -93,6 +93,9 @@ def restore_run(
         ConfigError: a copy is damaged, or a module cannot be used.
     """
     manifest = read_manifest(run)
+    if options.uses_live_code:
+        yield use_input_copies(experiment, manifest.get("files"), RunFolder(run)), None
+        return
     shared = None if options.hosts is None else run.parent
     current = options.current_code
     if (obstacle := find_resume_obstacle(run)) is not None:

@@ -127,6 +127,7 @@ def run(
     arms: str | Sequence[str] | None = None,
     reuse: bool | None = None,
     spread: Spread = "auto",
+    resume: bool = False,
 ) -> FinishedRun:
     """Run an experiment, like the command ``decentral run``, and return its results.
 
@@ -148,6 +149,8 @@ def run(
         reuse: whether to reuse finished jobs from ``out``. By default, only sweeps do.
         spread: how to use several ``hosts``. ``runs`` places each job on one host, ``nodes`` splits every
             job, and ``auto`` splits jobs only if that promises a clear gain.
+        resume: whether to continue the newest run in ``out`` that has the same settings, data and code. A
+            finished run is returned as it is. If there is no such run, a new run starts.
 
     Raises:
         ConfigError: the experiment or an argument is invalid. Nothing has been started.
@@ -158,6 +161,7 @@ def run(
     from decentral.launch.plan.executor_choice import choose_executor, find_hosts
     from decentral.launch.plan.study import load_study_file
     from decentral.launch.progress.display import make_display
+    from decentral.launch.resume import resume_or_start
     from decentral.launch.run_folder.folder import RunFolder
     from decentral.launch.run_folder.manifest import clear_launcher
     from decentral.launch.run_options import RunOptions
@@ -174,9 +178,7 @@ def run(
             f"{key}={format_toml(_convert(value, key), padding='')}" for key, value in (set or {}).items()
         ]
         path = Path("(dictionary)" if isinstance(experiment, Mapping) else experiment)
-        text = None
-        if isinstance(experiment, Mapping):
-            text = "".join(f"{line}\n" for line in format_entries(_convert(experiment)))
+        text = _format_experiment(experiment) if isinstance(experiment, Mapping) else None
         files = _find_class_files([experiment, set])
         _forget_task_inspections()
         study = load_study_file(path, overrides, seeds, source=text, module_folder=path.parent, reimport=True)
@@ -220,7 +222,7 @@ def run(
         try:
             if note is not None:
                 display.note(note)
-            folder = run_experiment(study, options, display)
+            folder = (resume_or_start if resume else run_experiment)(study, options, display)
         finally:
             display.close()
         return FinishedRun(folder)
@@ -235,6 +237,10 @@ def run(
             clear_launcher(RunFolder(folder))
 
 
+def _format_experiment(experiment: Mapping[str, Any]) -> str:
+    return "".join(f"{line}\n" for line in format_entries(_convert(experiment)))
+
+
 def _check_spread(spread: str, hosts: str | Path | None) -> None:
     if spread not in get_args(Spread):
         raise ConfigError(format_problem("spread", spread, "is unknown", 'use "auto", "runs" or "nodes"'))
@@ -244,14 +250,18 @@ def _check_spread(spread: str, hosts: str | Path | None) -> None:
 
 def _add_next_steps(error: DecentralError, folder: Path, resume_options: Sequence[str]) -> None:
     """Add notes to ``error`` that say how to read and how to resume the unfinished run in ``folder``."""
+    from decentral.files.run_records import read_manifest
     from decentral.launch.run_folder.manifest import find_resume_obstacle
 
     command = format_command(["decentral", "resume", str(folder), *resume_options])
     error.add_note(f"decentral.read({str(folder)!r}) returns the results so far")
-    if (obstacle := find_resume_obstacle(folder)) is None:
+    is_comparable = all(job.get("identity") for job in read_manifest(folder).get("jobs", ()))
+    if is_comparable:
+        error.add_note("to continue the run, call decentral.run again with resume=True")
+    if find_resume_obstacle(folder) is None:
         error.add_note(f"{command} continues the run from a terminal")
-    else:
-        error.add_note(f"the run cannot be resumed: {obstacle}")
+    elif not is_comparable:
+        error.add_note("the run cannot be resumed; for the next run, move your classes to a module")
 
 
 def _forget_task_inspections() -> None:

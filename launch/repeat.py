@@ -82,7 +82,7 @@ def repeat_run(run: Path, options: RunOptions, display: Progress) -> Path:
             raise ConfigError(f"{run} cannot be repeated: {code.problem}")
         else:
             shared = None if options.hosts is None else options.out
-            base = stack.enter_context(use_unpacked(code, shared, warn))
+            base = stack.enter_context(use_unpacked(code, shared, warn, out=options.out))
         study = build_study(use_input_copies(experiment, manifest.get("files"), folder))
         # The run may have had only some of the jobs (--part).
         study = replace(study, jobs=[job for job in study.jobs if (job.arm.name, job.seed) in jobs])
@@ -116,7 +116,8 @@ def _find_uncopied_modules(run: Path, experiment: Experiment, manifest: Manifest
     if in_script := sorted(name for name in names if name.startswith("__main__:")):
         raise ConfigError(
             f"{run} cannot be repeated: {in_script[0].partition(':')[2]} was defined in a script or "
-            "notebook, and the run folder has no copy of it; run the script or notebook again"
+            "notebook, and the run folder has no copy of it; run the script or notebook again, "
+            "with decentral.run(..., resume=True) if it should continue after a stop"
         )
     recorded = {name: entry for name, entry in (manifest.get("modules") or {}).items() if entry["hash"]}
     use_folders(recorded, [Path(), run, *(Path(entry["folder"]) for entry in recorded.values())])

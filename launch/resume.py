@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from decentral.errors import ConfigError
+from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage
-from decentral.files.run_records import list_jobs_with_hosts
+from decentral.files.run_records import list_jobs_with_hosts, read_manifest
 from decentral.launch.earlier_run import (
     UNTUNED,
     check_script,
@@ -28,30 +30,78 @@ from decentral.launch.plan.engine_choice import (
     checkpoint_mismatch,
     choose_engines,
     fallback_notes,
+    uncompiled_arms,
 )
-from decentral.launch.plan.executor_choice import adapt_executor
+from decentral.launch.plan.executor_choice import adapt_executor, choose_executor
 from decentral.launch.plan.memory_plan import measure_footprints
-from decentral.launch.plan.study import build_study
+from decentral.launch.plan.study import Study, build_study
 from decentral.launch.progress.display import Progress
-from decentral.launch.progress.watch import RunStatus, read_status
+from decentral.launch.progress.watch import RunStatus, list_runs, read_status
 from decentral.launch.report_process import reporter
-from decentral.launch.reuse import assign_identities
+from decentral.launch.reuse import assign_identities, find_run_difference
 from decentral.launch.run_folder.checkpoints import list_checkpoint_numbers
 from decentral.launch.run_folder.folder import TUNING, FolderLock, JobFolder, RunFolder
-from decentral.launch.run_folder.manifest import Manifest
+from decentral.launch.run_folder.manifest import Launcher, Manifest, clear_launcher
 from decentral.launch.run_options import RunOptions
 from decentral.launch.session import (
     create_jobs,
     run_after_tuning,
     run_and_report,
+    run_experiment,
     start_tracking,
 )
 from decentral.launch.user_code.needed_code import Inventory
 from decentral.launch.user_code.pinned_sources import pin_sources
+from decentral.launch.user_code.script_code import record_script_line
 from decentral.notes import Note
 
 EXIT_WAIT_S = 2.0
 """Seconds to wait for the processes of a just-killed launcher to release the run folder."""
+
+
+def resume_or_start(study: Study, options: RunOptions, display: Progress) -> Path:
+    """Resume the newest run of ``study`` with the objects of this process, or else start a new run.
+
+    Raises:
+        ConfigError, PreflightError, RunFailed, Interrupted: as in ``resume_run`` and ``run_experiment``.
+    """
+    if (status := _find_same_run(study, options, display)) is None:
+        return run_experiment(study, options, display)
+    record_script_line()
+    if status.launcher == Launcher.current():  # An earlier call in this notebook has ended abruptly.
+        clear_launcher(RunFolder(status.folder))
+    if status.manifest["state"] != "done" and not status.is_alive:
+        display.note(f"continuing {status.name} with its executor, {status.manifest['executor']}")
+    return resume_run(status.run, replace(options, uses_live_code=True), display)
+
+
+def _find_same_run(study: Study, options: RunOptions, display: Progress) -> RunStatus | None:
+    """Return the newest run with the settings, data and code of ``study``, or say why others do not fit."""
+    runs = []
+    with suppress(ConfigError):  # The output folder has no runs yet.
+        runs = [run for run in list_runs(options.out) if run.manifest.get("name") == study.experiment.name]
+    if not runs:
+        return None
+    check_with_data(study, choose_executor(options.executor, options.hosts))
+    stages = [each for each in (study.tuning, study) if each is not None]
+    stages = [each.without_compilation(uncompiled_arms(choose_engines(each.jobs))) for each in stages]
+    folder = RunFolder(options.out)  # An identity does not depend on the job's folder.
+    jobs = [job for each in stages for job in create_jobs(each.jobs, each.experiment.arms, folder)]
+    causes: list[str] = []
+    identities = {job.identity for job in assign_identities(jobs, {}, causes.append) if job.identity}
+    settings = (study if study.tuning else stages[0]).experiment.resolved()
+    for status in () if causes else runs:
+        first = status.run / TUNING if study.tuning else status.run
+        if read_json(first / (UNTUNED if study.tuning else "resolved.json")) != settings:
+            continue
+        if len(read_manifest(first).get("jobs", ())) != len(stages[0].jobs):  # It ran with --part.
+            continue
+        if (difference := find_run_difference(status.run, identities)) is None:
+            return status
+        causes.append(f"{difference} ({status.name})")
+    causes.append(f"the earlier run has different settings or seeds ({runs[0].name})")
+    display.show(Note(f"resume=True starts a new run: {causes[0]}"))
+    return None
 
 
 def resume_run(run: Path, options: RunOptions, display: Progress) -> Path:
@@ -119,11 +169,14 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
             display.show(Note.warning(f"{arm} seed {seed} is damaged and runs again: {damage}"))
         unfinished = {job for job, state in states.items() if state != "done" or job in damaged}
         if not unfinished:
-            report_note = "; its report is written again" if options.report else ""
+            # A call of decentral.run removes its launcher from the manifest after it has written the report.
+            has_report = status.launcher is None and (folder.path / "report.html").exists()
+            writes_report = options.report and not (options.uses_live_code and has_report)
+            report_note = "; its report is written again" if writes_report else ""
             display.note(f"{status.name} is complete: nothing is left to run{report_note}")
             if options.track is not None:
                 start_tracking(folder.path, options.track).close(display)
-            if options.report:
+            if writes_report:
                 with reporter(folder.path) as write_report:
                     display.brief = write_report()
             return folder.path
@@ -143,7 +196,7 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
         check_with_data(study, executor)
         if executor_note is not None:
             display.note(executor_note)
-        warnings = list_resume_warnings(status.manifest, experiment, code)
+        warnings = [] if options.uses_live_code else list_resume_warnings(status.manifest, experiment, code)
         for warning in warnings:
             display.show(Note.warning(warning))
         options = replace(options, out=folder.path, executor=executor)

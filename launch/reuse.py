@@ -15,7 +15,7 @@ import os
 import shutil
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -238,7 +238,8 @@ def hash_code(arm: Arm) -> str:
         name = pending.pop()
         if name.rpartition(".")[0] not in _HASHED_PER_MODULE:
             name = name.partition(".")[0]
-        if name in digests or name in sys.stdlib_module_names:
+        # A script's classes are hashed by their contents, so the rest of the script may change.
+        if name in digests or name in sys.stdlib_module_names or name == "__main__":
             continue
         digests[name] = None
         if (module := locate_module(name)) is not None:
@@ -339,6 +340,20 @@ def _describe_difference(identity: str, entry: JobEntry) -> str:
         text for text, one, other in zip(_DIFFERENCES, hashes, earlier_hashes, strict=True) if one != other
     ]
     return f"the earlier run was made {' and '.join(differences)}"
+
+
+def find_run_difference(run: Path, identities: Collection[str]) -> str | None:
+    """Return why a job of the run folder ``run`` or of its tuning has none of the ``identities``, or None.
+
+    A file that has changed since a job read it counts as a difference too.
+    """
+    for folder in (run / TUNING, run):
+        for entry in read_manifest(folder).get("jobs", ()):
+            if entry.get("identity") not in identities:
+                return min((_describe_difference(identity, entry) for identity in identities), key=len)
+            if (changed := find_changed_file(read_late_files(folder / entry["folder"]))) is not None:
+                return f"{changed} has changed since the earlier run read it"
+    return None
 
 
 def _find_obstacle(job: Job, source: Path, entry: JobEntry) -> str | None:

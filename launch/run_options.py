@@ -83,6 +83,7 @@ class RunOptions:
         code: the code that this run takes over from its tuning, or from the run that it continues.
         resume_options: the command-line words that a resume needs again, such as ``--cores`` and its value.
             They are only recorded, so that ``decentral status`` can print them.
+        uses_live_code: whether a resumed run uses the objects of this process, which equal those of the run.
     """
 
     out: Path
@@ -106,6 +107,7 @@ class RunOptions:
     current_code: bool | None = None
     code: RunCode | None = None
     resume_options: Sequence[str] = ()
+    uses_live_code: bool = False
 
     def __post_init__(self) -> None:
         if self.cores is not None and (type(self.cores) is not int or self.cores < 1):

@@ -5,12 +5,20 @@ An audit hook (PEP 578) sees what Python itself does. It misses compiled code, e
 
 from __future__ import annotations
 
+import builtins
+import io
 import os
+import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any
+import tempfile
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import IO, Any
 from unittest.mock import patch
+
+from decentral.installed import is_installed
 
 _CHANGED_ARGUMENTS = {
     "open": slice(1),
@@ -22,10 +30,16 @@ _CHANGED_ARGUMENTS = {
 """For each audit event, the arguments that name what it may change."""
 
 
-class FileGuard:
-    """Raises ``PermissionError`` instead of changing a file that the guarded code has not created itself.
+class _RefusalError(PermissionError):
+    """The guard has prevented a change."""
 
-    Shell commands are refused too, because their effects are unknown.
+
+class FileGuard:
+    """Keeps the guarded code from changing a file that the code has not created itself.
+
+    The usual ways to write or delete such a file have no effect, so that the code can continue. The code's
+    own shell commands are skipped too, because their effects are unknown, and their output is empty. Any
+    other change raises ``PermissionError``.
 
     Attributes:
         refusals: the number of changes that the guard has prevented.
@@ -35,11 +49,21 @@ class FileGuard:
         self.refusals = 0
         self._is_active = False
         self._created: set[str] = set()
+        self._diverted: list[tuple[IO[Any], str]] = []
         sys.addaudithook(self._check)
 
     @contextmanager
     def protect(self) -> Iterator[None]:
         """Protect the files inside the block."""
+        start = subprocess.Popen.__init__
+
+        def start_or_skip(process: Any, args: Any, *others: Any, **options: Any) -> None:
+            if self._is_active and _is_called_by_user():
+                self.refusals += 1
+                args = [sys.executable, "-I", "-S", "-c", ""]
+                options |= {"shell": False, "executable": None}
+            start(process, args, *others, **options)
+
         with ExitStack() as stack:
             if (torch := sys.modules.get("torch")) is not None:
                 save = torch.save
@@ -48,9 +72,37 @@ class FileGuard:
                     self._check("os.truncate", (f,))
                     save(obj, f, *args, **kwargs)
 
-                stack.enter_context(patch.object(torch, "save", check_and_save))
+                stack.enter_context(patch.object(torch, "save", _skip_if_refused(check_and_save)))
+            for name in ("remove", "unlink", "rename", "replace", "system"):
+                stack.enter_context(patch.object(os, name, _skip_if_refused(getattr(os, name))))
+            for module in (builtins, io):
+                stack.enter_context(patch.object(module, "open", partial(self._open, module.open)))
+            stack.enter_context(patch.object(subprocess.Popen, "__init__", start_or_skip))
             stack.enter_context(patch.object(self, "_is_active", True))
             yield
+
+    def reconnect_files(self) -> None:
+        """Let the protected files that are still open, such as logs, append to their contents from now on."""
+        for file, path in self._diverted:
+            with suppress(ValueError):  # The file is closed.
+                file.flush()
+                with open(path, "ab") as original:
+                    os.dup2(original.fileno(), file.fileno(), inheritable=False)
+
+    def _open(
+        self, open_file: Callable[..., IO[Any]], file: Any, mode: str = "r", *args: Any, **options: Any
+    ) -> IO[Any]:
+        """Open ``file``, or a temporary file in its place if the guard refuses to write to it."""
+        try:
+            return open_file(file, mode, *args, **options)
+        except _RefusalError:
+            if "r" in mode or "x" in mode or {"+", "b"} <= {*mode} or os.path.isdir(file):
+                raise  # The code may depend on the contents, as a memory map does.
+        with patch.object(self, "_is_active", False), tempfile.TemporaryFile() as substitute:
+            options["opener"] = lambda *_: os.dup(substitute.fileno())
+            opened = open_file(file, mode, *args, **options)
+        self._diverted.append((opened, os.path.realpath(file)))
+        return opened
 
     def _check(self, event: str, arguments: tuple[Any, ...]) -> None:
         if not self._is_active or (event == "open" and not arguments[2] & (os.O_WRONLY | os.O_RDWR)):
@@ -60,7 +112,27 @@ class FileGuard:
         self._created |= {path for path in paths if not os.path.exists(path)}
         if event == "os.system" or any(map(_has_content, paths - self._created)):
             self.refusals += 1
-            raise PermissionError("a resumed or repeated run does not change your files")
+            raise _RefusalError("a resumed or repeated run does not change your files")
+
+
+def _skip_if_refused(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a version of ``function`` that returns 0, a command's code for success, if it is refused."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with suppress(_RefusalError):
+            return function(*args, **kwargs)
+        return 0
+
+    return call
+
+
+def _is_called_by_user() -> bool:
+    """Return whether the user's code starts the current subprocess, rather than a library or decentral."""
+    for frame, _ in traceback.walk_stack(sys._getframe(2)):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in ("subprocess", "os"):
+            return package != "decentral" and not is_installed(frame.f_code.co_filename)
+    return False
 
 
 def _is_path(value: object) -> bool:

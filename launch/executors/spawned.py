@@ -330,8 +330,13 @@ def _list_sources() -> dict[str, tuple[str, int]]:
 
 
 def _list_read_files() -> dict[str, int | None]:
-    """Return the change time of each of the user's files and folders that the user's modules have read."""
+    """Return the change time of each of the user's files and folders that the user's modules have read.
+
+    Pinned modules are left out, because their edits do not reach the workers.
+    """
+    modules = {os.path.realpath(path) for path, _ in pinned.values()}
     paths = {file.path for source, _ in _list_sources().values() for file in list_opened_files(source)}
+    paths = {path for path in paths if os.path.realpath(path) not in modules}
     return {path: _find_change_time_ns(path) for path in paths if not is_provided(Path(path))}
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import random
 import sys
+from functools import cache
 from typing import NamedTuple
 
 import numpy as np
@@ -10,6 +12,8 @@ from numpy.random import mtrand
 
 suspected_modules: set[str] = set()
 """This set stays empty. It exists because version 0.2.0 has released the name."""
+_MAX_PYTHON_DRAWS = 1 << 22
+"""How many 32-bit numbers ``has_unseeded_python_draws`` searches. A shuffle needs 1.5 numbers per sample."""
 
 
 class GeneratorState(NamedTuple):
@@ -33,6 +37,26 @@ def read_torch_state() -> GeneratorState:
     is_used = not state.equal(torch.Generator().manual_seed(seed).get_state())
     # torch's automatic seed has 64 random bits, whereas users choose small seeds.
     return GeneratorState(is_used and seed >= 1 << 32, state.numpy().tobytes())
+
+
+@cache
+def record_python_state() -> tuple[int, ...]:
+    """Return the state that the module ``random`` had at the first call, before the user's imports."""
+    return random.getstate()[1]
+
+
+def has_unseeded_python_draws() -> bool:
+    """Return whether the module ``random`` has drawn numbers since its recorded state, without a new seed."""
+
+    def draw(state: tuple[int, ...], count: int) -> bytes:
+        generator = random.Random()
+        generator.setstate((random.Random.VERSION, state, None))
+        return generator.randbytes(4 * count)
+
+    # Python does not reveal its seed, so search for the next numbers in the recorded sequence.
+    first = record_python_state()
+    current = random.getstate()[1]
+    return current != first and draw(current, 4) in draw(first, _MAX_PYTHON_DRAWS)
 
 
 def read_numpy_state() -> GeneratorState:

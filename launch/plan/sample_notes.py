@@ -17,7 +17,11 @@ from decentral.errors import format_problem
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import DataSettings
-from decentral.launch.experiment.unseeded_imports import read_numpy_state, read_torch_state
+from decentral.launch.experiment.unseeded_imports import (
+    has_unseeded_python_draws,
+    read_numpy_state,
+    read_torch_state,
+)
 from decentral.launch.trainers.data_summary import format_unseeded_data
 from decentral.launch.trainers.fingerprint import fingerprint_data
 from decentral.launch.trainers.sample_selection import select_validation_samples
@@ -74,7 +78,8 @@ def describe_unseeded_data(job: JobSpec, executor: str | None = None) -> list[st
     if job.training.untrained or module is None or executor == "processes":
         return []
     is_script = module == "__main__"  # A script cannot be imported a second time.
-    if executor and not (is_script or read_numpy_state().is_unseeded or read_torch_state().is_unseeded):
+    is_unseeded = read_numpy_state().is_unseeded or read_torch_state().is_unseeded
+    if executor and not (is_script or is_unseeded or has_unseeded_python_draws()):
         return []
     load = job.training.task.load
     fingerprint = fingerprint_data(load())

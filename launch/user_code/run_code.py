@@ -15,6 +15,7 @@ from decentral.files.run_records import (
 )
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.run_folder.code_copies import CODE_FOLDER, UserCode, read_user_code
+from decentral.launch.run_folder.folder import TUNING
 from decentral.launch.run_folder.manifest import Job
 from decentral.launch.user_code.needed_code import collect_user_code
 from decentral.launch.user_code.pinned_sources import pin_sources
@@ -145,7 +146,8 @@ def use_run_code(
     if edited:
         show(Note(f"the run continues with its own copy of {names}; resume --current-code uses your edits"))
     if original is None or edited or stored.script or _has_other_working_folder(stored, original):
-        with use_unpacked(stored, shared, lambda text: show(Note.warning(text)), original) as base:
+        out = run.resolve().parents[1 if run.name == TUNING else 0]
+        with use_unpacked(stored, shared, lambda text: show(Note.warning(text)), original, out=out) as base:
             yield replace(code, unpacked=base)
     else:
         make_recorded_importable(arms, manifest)

@@ -19,7 +19,10 @@ from pathlib import Path
 
 from decentral.errors import ConfigError
 
-ADVICE = 'move the definition to a module, and name it as in "my_file:NAME"'
+ADVICE = (
+    "to continue a stopped run, run your code again with decentral.run(..., resume=True); for future runs, "
+    'you can also move the definition to a module, and name it as in "my_file:NAME"'
+)
 _run_lines: list[tuple[Path, int]] = []
 """The script and the line of the top-level statement that has started each run of this process."""
 
@@ -53,7 +56,7 @@ def extract_script(names: Collection[str]) -> tuple[Path, str]:
     try:
         *statements, last = [each for each in ast.parse(_read_script(path)).body if each.lineno <= current]
     except (SyntaxError, ValueError) as error:
-        raise ConfigError(f"{path.name} was edited before the run started; run it again") from error
+        raise ConfigError(f"{path.name} was edited before the run started; {ADVICE}") from error
     unknown = _find_symbols(last)[1]
     kept, omitted = [], [last]
     for statement in statements:

@@ -16,12 +16,14 @@ from types import ModuleType
 from decentral.errors import ConfigError
 from decentral.files.atomic_write import make_write_error
 from decentral.files.file_guard import FileGuard
+from decentral.installed import RUNS
 from decentral.launch.experiment.registry import IMPORT_FAILURES
 from decentral.launch.run_folder.code_copies import UserCode
 from decentral.launch.run_folder.folder import PrivateFolder
 from decentral.launch.user_code.imports import use_folders
 from decentral.launch.user_code.opened_files import list_opened_files, watch_opened_files
 from decentral.launch.user_code.pinned_sources import pin_sources, use_arguments
+from decentral.launch.user_code.script_code import ADVICE
 from decentral.system import link_path
 
 _LINKED_LEVELS = 2
@@ -30,7 +32,12 @@ _LINKED_LEVELS = 2
 
 @contextmanager
 def use_unpacked(
-    code: UserCode, shared: Path | None, warn: Callable[[str], None], original: Path | None = None
+    code: UserCode,
+    shared: Path | None,
+    warn: Callable[[str], None],
+    original: Path | None = None,
+    *,
+    out: Path = RUNS,
 ) -> Iterator[Path]:
     """Unpack ``code``, import the user's modules from there inside the block, and yield the folder.
 
@@ -40,6 +47,7 @@ def use_unpacked(
         warn: receives a warning for each file that was not copied, and is missing or has changed.
         original: the folder from which the code was copied. If it is given, the code also sees the other
             files there, and the files that the code creates end up there.
+        out: where to create a folder for all other files that the jobs write.
     """
     watch_opened_files()
     levels = original.parts[1:][-_LINKED_LEVELS:] if original else ()
@@ -48,10 +56,43 @@ def use_unpacked(
         folders = {} if original is None else _link_other_files(original, base, len(levels))
         for warning in _link_omitted_files(code, base):
             warn(warning)
-        for place, folder in folders.items():
-            stack.callback(_move_new_files, place, folder, {*os.listdir(place), "__pycache__"})
+        known = {place: {*os.listdir(place), "__pycache__"} for place in folders}
+        top = (base, *base.parents)[len(levels)]
+        out = out.absolute()
         stack.enter_context(_use_code(code, base, has_only_copies=original is None))
+        stack.callback(_keep_written_files, top, _list_files(top), out, warn)
+        for place, folder in folders.items():
+            stack.callback(_move_new_files, place, folder, known[place])
         yield base
+
+
+def _list_files(folder: Path) -> set[tuple[Path, int, int]]:
+    """Return the path, the size and the modification time of each file below ``folder``, without links."""
+    files = set()
+    for path in folder.iterdir():
+        if path.is_file() and not path.is_symlink():
+            files.add((path, path.stat().st_size, path.stat().st_mtime_ns))
+        elif not path.is_symlink() and path.is_dir() and not _is_link(path) and path.name != "__pycache__":
+            files |= _list_files(path)
+    return files
+
+
+def _keep_written_files(
+    top: Path, before: set[tuple[Path, int, int]], out: Path, warn: Callable[[str], None]
+) -> None:
+    """Copy the files in the temporary folder ``top`` that differ from ``before`` to a folder in ``out``."""
+    if not (written := _list_files(top) - before):
+        return
+    try:
+        kept = Path(tempfile.mkdtemp(prefix="written-files-", dir=out))
+        for path, _, _ in written:
+            target = kept / path.relative_to(top)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(path, target)
+    except OSError as error:
+        warn(f"the files that your code has written could not be kept in {out}: {error}")
+    else:
+        warn(f"your code ran in a temporary folder; the files that it has written there are now in {kept}")
 
 
 def _link_other_files(original: Path, base: Path, levels: int) -> dict[Path, Path]:
@@ -161,10 +202,19 @@ def _use_code(code: UserCode, base: Path, *, has_only_copies: bool) -> Iterator[
         stack.enter_context(pin_sources(code.list_sources(base)))  # the code may extend sys.path itself
         if code.working_folder is not None:
             stack.enter_context(chdir(base / code.working_folder))
+        abandoned = []
         if code.script is not None:
             stack.callback(sys.modules.__setitem__, "__main__", sys.modules["__main__"])
-            _execute_script(base / code.script)
-        yield
+            abandoned = _execute_script(base / code.script)
+        try:
+            yield
+        except ConfigError as error:
+            if not abandoned or error.run_folder is not None:
+                raise
+            raise ConfigError(
+                f"{code.script} was not fully restored, because `{abandoned[0]}` may change your files; "
+                f"{ADVICE}\nThe run cannot start: {error}"
+            ) from error
 
 
 @contextmanager
@@ -177,15 +227,17 @@ def _set_variable(name: str, value: str) -> Iterator[None]:
         os.environ.update({} if previous is None else {name: previous})
 
 
-def _execute_script(path: Path) -> None:
+def _execute_script(path: Path) -> list[str]:
     """Execute the extract of a script as the module ``__main__``, which then has the run's classes.
 
-    A statement is abandoned as soon as it would change a file, and so are those that need its result.
+    A statement is abandoned if it fails because of the file guard, and so are those that need its result.
+    Returns the first line of each abandoned statement.
     """
     module = sys.modules["__main__"] = ModuleType("__main__")
     module.__file__ = str(path)
     flags = 0
     guard = FileGuard()
+    abandoned = []
     for statement in ast.parse(path.read_bytes()).body:
         refusals = guard.refusals
         try:
@@ -197,8 +249,11 @@ def _execute_script(path: Path) -> None:
             if guard.refusals == refusals and not (refusals and isinstance(error, NameError)):
                 raise ConfigError(
                     f"the copy of {path.name} failed before it reached the run ({type(error).__name__}: "
-                    f"{error}); provide what it needs, or move your classes to a module and run it again"
+                    f"{error}); provide what it needs, or, {ADVICE}"
                 ) from error
+            abandoned.append(ast.unparse(statement).partition("\n")[0])
+    guard.reconnect_files()
+    return abandoned
 
 
 def find_bypassed_copies(code: UserCode, base: Path) -> Iterator[str]:

@@ -27,6 +27,7 @@ from decentral.files.run_records import (
 from decentral.installed import is_installed
 from decentral.launch.experiment.registry import IMPORT_FAILURES, custom_module_name, resolve
 from decentral.launch.experiment.schema import Arm
+from decentral.launch.experiment.unseeded_imports import record_python_state
 from decentral.launch.run_folder.code_copies import CODE_FOLDER, read_user_code
 from decentral.launch.user_code.imports import list_experiment_folders, search_order, use_folders
 from decentral.launch.user_code.needed_code import Inventory, find_class_names
@@ -182,6 +183,7 @@ def make_importable(arms: Iterable[Arm], *folders: Path, sweep: object = None, r
     names = {module.partition(".")[0] for module in modules}
     if names:
         watch_opened_files()
+        record_python_state()
     for folder in folders:
         manifest = read_manifest(folder) if (folder / CODE_FOLDER).is_dir() else {}
         if names and (code := read_user_code(folder, manifest)) is not None:

@@ -87,7 +87,47 @@ def test_a_resume_has_the_values_that_the_script_has_set(tmp_path: Path, change:
 
 def test_a_value_that_is_not_restored_causes_a_refusal(tmp_path: Path) -> None:
     run = run_script(tmp_path, 'setattr(options, "scale", value)')
-    assert "move the definition to a module" in extend(tmp_path, run, code=2)
+    assert "resume=True" in extend(tmp_path, run, code=2)
+
+
+@pytest.mark.exhaustive
+def test_a_statement_that_the_guard_stops_causes_a_refusal(tmp_path: Path) -> None:
+    top = "def set_up():\n    open('notes.txt', 'r+').close()\n    return 1.0\ndel SCALE\nSCALE = set_up()"
+    (tmp_path / "notes.txt").write_text("notes")
+    output = extend(tmp_path, run_script(tmp_path, top=top), code=2)
+    assert "`SCALE = set_up()` may change your files" in output
+    assert "resume=True" in output
+    assert len([*tmp_path.glob("out/*")]) == 1
+
+
+def test_a_resume_keeps_the_log_and_the_files_that_the_algorithm_writes(tmp_path: Path) -> None:
+    top = f"""
+import json, logging, subprocess
+def set_up():
+    subprocess.run("echo started > {tmp_path / "notes.txt"}", shell=True, check=True)
+    pathlib.Path({str(tmp_path / "settings.json")!r}).write_text(json.dumps(CONFIG))
+    logger = logging.getLogger("study")
+    logger.addHandler(logging.FileHandler({str(tmp_path / "train.log")!r}, mode="w"))
+    return logger
+log = set_up()
+pathlib.Path("snapshots").mkdir()
+"""
+    writes = """node.train(1)
+            log.warning("round %d", node.finished)
+            pathlib.Path(f"snapshots/{node.finished}").write_text("model")"""
+    script = SCRIPT.format(change="pass", top=top).replace("node.train(1)", writes)
+    (tmp_path / "train.py").write_text(script)
+    call(tmp_path, "train.py", "0.5")
+    files = [tmp_path / name for name in ("notes.txt", "settings.json", "train.log")]
+    for file in files:
+        file.write_text("finished\n")
+    output = extend(tmp_path, next(tmp_path.glob("out/*")))
+    (kept,) = tmp_path.glob("out/written-files-*")
+    assert str(kept) in output
+    assert (kept / "snapshots" / "5").read_text() == "model"
+    assert [file.read_text() for file in files[:2]] == ["finished\n"] * 2
+    assert files[2].read_text().startswith("finished\nround")
+    assert "round 5" in files[2].read_text()
 
 
 def test_bookkeeping_in_the_settings_causes_only_a_warning(tmp_path: Path) -> None:

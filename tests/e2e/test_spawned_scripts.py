@@ -102,14 +102,16 @@ assert train(**settings) == train([1], **settings) + train([2], **settings)
 
 
 def test_an_edit_during_the_run_keeps_the_jobs_in_the_workers(tmp_path: Path) -> None:
-    (tmp_path / "edited.py").write_text("from decentral.nodes.dpsgd import DPsgd\nclass Mine(DPsgd): pass\n")
+    (tmp_path / "edited.py").write_text(
+        "import config\nfrom decentral.nodes.dpsgd import DPsgd\nclass Mine(DPsgd): pass\n"
+    )
     code = """
-real_list = spawned._list_sources
-def list_then_edit():
-    sources = real_list()
-    pathlib.Path("edited.py").write_text("raise SystemExit")
-    return sources
-spawned._list_sources = list_then_edit
+real_child = spawned.SpawnedChild
+def edit_then_start(*arguments):
+    for name in ("edited.py", "config.py"):
+        pathlib.Path(name).write_text("raise SystemExit")
+    return real_child(*arguments)
+spawned.SpawnedChild = edit_then_start
 train(algorithm="edited:Mine", data="quadratic")
 """
     assert "one at a time" not in run_script(tmp_path, START + code)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,8 +16,9 @@ from numpy.random import mtrand
 from decentral.errors import ConfigError
 from decentral.launch.earlier_run import load_experiment
 from decentral.launch.experiment.schema import Experiment
+from decentral.launch.experiment.unseeded_imports import record_python_state
 from decentral.launch.plan import sample_notes
-from decentral.launch.plan.study import build_study
+from decentral.launch.plan.study import build_study, load_study_file
 from decentral.launch.run_folder.folder import RunFolder
 from decentral.launch.trainers.sample_selection import partition_samples, select_validation_samples
 from decentral.training.rng_state import RngScope
@@ -147,6 +149,23 @@ def test_data_that_differs_in_a_new_process_gets_a_note(
     )
     notes = collect_notes(load(tmp_path, code))
     assert "the data differs each time the task is loaded" in notes if is_noted else not notes
+
+
+@pytest.mark.parametrize(
+    ("code", "is_compared"),
+    [("random.sample(range(9000), 4000)", True), ("random.seed(1)\nrandom.random()", False), ("", False)],
+    ids=["unseeded", "seeded", "unused"],
+)
+def test_an_inline_run_compares_the_data_after_unseeded_draws_of_python(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, is_compared: bool
+) -> None:
+    monkeypatch.setattr(sample_notes, "_fingerprint_in_new_process", lambda _: "other data")
+    random.seed()
+    record_python_state.cache_clear()
+    seeds = "np.random.seed(0)\ntorch.manual_seed(0)"
+    (tmp_path / "identity_task.py").write_text(TASK.format(f"import random\n{seeds}\n{code}"))
+    job = load_study_file(tmp_path / "e.toml", source=EXPERIMENT).jobs[0]
+    assert bool(sample_notes.describe_unseeded_data(job, "inline")) == is_compared
 
 
 @pytest.mark.exhaustive
