@@ -86,9 +86,11 @@ def _find_same_run(study: Study, options: RunOptions, display: Progress) -> RunS
     stages = [each for each in (study.tuning, study) if each is not None]
     stages = [each.without_compilation(uncompiled_arms(choose_engines(each.jobs))) for each in stages]
     folder = RunFolder(options.out)  # An identity does not depend on the job's folder.
-    jobs = [job for each in stages for job in create_jobs(each.jobs, each.experiment.arms, folder)]
     causes: list[str] = []
-    identities = {job.identity for job in assign_identities(jobs, {}, causes.append) if job.identity}
+    identities: set[str] = set()
+    for stage in stages:
+        jobs = assign_identities(create_jobs(stage.jobs, stage.experiment.arms, folder), {}, causes.append)
+        identities |= {job.identity for job in jobs if job.identity}
     settings = (study if study.tuning else stages[0]).experiment.resolved()
     for status in () if causes else runs:
         first = status.run / TUNING if study.tuning else status.run
