@@ -126,6 +126,8 @@ class FunctionRunner:
         model = self.get_model(0)
         frozen = named_tensors(model.module).keys() - dict(model.shapes).keys()  # too large to copy
         sample_shape: tuple[int, ...] | None = None
+        stack = ExitStack()
+        bound: tuple[Callable[..., Any], torch.nn.Module, Any, list[torch.Tensor]]
 
         def bind() -> tuple[Callable[..., Any], torch.nn.Module, Any, list[torch.Tensor]]:
             stack.close()
@@ -137,10 +139,12 @@ class FunctionRunner:
             return function, module, arguments, originals
 
         def predict(inputs: torch.Tensor) -> torch.Tensor:
-            nonlocal sample_shape, function, module, arguments, originals
+            nonlocal sample_shape, bound
+            function, module, arguments, originals = bound
             is_later_batch = sample_shape is not None
             if is_later_batch and _have_changed(_list_tensors([module, arguments], frozen), originals):
-                function, module, arguments, originals = bind()
+                bound = bind()
+                function, module, arguments, _ = bound
             with model.device_scope():
                 if sample_shape is None:
                     sample_shape = tuple(module(inputs).shape[1:])
@@ -154,8 +158,8 @@ class FunctionRunner:
                 )
             return outputs.detach().float()
 
-        with ExitStack() as stack:
-            function, module, arguments, originals = bind()
+        with stack:
+            bound = bind()
             yield predict
 
     def _lend_module(

@@ -42,7 +42,7 @@ def read_torch_state() -> GeneratorState:
 @cache
 def record_python_state() -> tuple[int, ...]:
     """Return the state that the module ``random`` had at the first call, before the user's imports."""
-    return random.getstate()[1]
+    return tuple(random.getstate()[1])
 
 
 def has_unseeded_python_draws() -> bool:

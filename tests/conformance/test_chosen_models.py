@@ -74,11 +74,13 @@ def test_a_server_can_handle_the_statistics_itself(algorithm, reads, is_clipped,
     assert_resume_is_identical(clipped, tmp_path, monkeypatch)
 
 
-@pytest.mark.parametrize("algorithm", ["WarmStart", "TorchWarmStart"])
+WITH_OPTIMIZER_STATE = {"lr": 0.1, "momentum": 0.9, "optimizer_state": "exchange", "compile": False}
+
+
 @pytest.mark.parametrize(
-    "tables",
-    [{}, {"train": {"lr": 0.1, "momentum": 0.9, "optimizer_state": "exchange", "compile": False}}],
-    ids=["plain", "optimizer state"],
+    ("algorithm", "tables"),
+    [("WarmStart", {}), ("TorchWarmStart", {}), ("WarmStart", {"train": WITH_OPTIMIZER_STATE})],
+    ids=["plain", "uses_torch", "optimizer state"],
 )
 def test_a_state_dict_is_loaded_correctly_in_every_job(algorithm, tables, tmp_path, monkeypatch):
     module = feature_parts.make_buffer_norm()

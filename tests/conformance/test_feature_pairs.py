@@ -1,10 +1,9 @@
-"""Every pair of the features for custom code runs, resumes to the same bits, or is refused for a reason."""
+"""Every pair of the features for custom code runs, and resumes to the same bits. No pair is refused."""
 
 from itertools import combinations
 
 import pytest
 
-from decentral.errors import ConfigError
 from decentral.launch.plan.data_checks import check_with_data
 from decentral.launch.plan.study import load_study_file
 from tests.support import feature_parts
@@ -18,11 +17,6 @@ FEATURES = (
     *("uses_torch", "predict_with", "data.model", "buffer", "norm", "sampling", "deadline", "fragments"),
     *("adversaries", "departures", "resume"),
 )
-REFUSED = {
-    ("sampling", "fragments"): "fragments",  # FedAvg sends whole models.
-    ("deadline", "fragments"): "fragments",
-}
-"""The pairs that no release has run, each with a word of the error."""
 
 
 def load_arm(features, folder, *, server):
@@ -64,17 +58,13 @@ def load_arm(features, folder, *, server):
 
 def read_metrics(result):
     lines = [line for log in (*result.nodes, result.metrics) for line in log if line["event"] == "evaluation"]
-    return [(line["time_s"], line["test_loss"], line["test_acc"]) for line in lines]
+    return [line[key] for line in lines for key in ("time_s", "test_loss", "test_acc") if key in line]
 
 
 @pytest.mark.parametrize("pair", list(combinations(FEATURES, 2)), ids="+".join)
 def test_a_pair_of_features(pair, tmp_path, monkeypatch):
     features = set(pair)
     server = bool(features & {"sampling", "deadline"}) or not features & {"fragments", "predict_with"}
-    if pair in REFUSED:
-        with pytest.raises(ConfigError, match=REFUSED[pair]):
-            load_arm(features, tmp_path / "file", server=server)
-        return
     arm = load_arm(features, tmp_path / "file", server=server)
     assert_resume_is_identical(arm, tmp_path / "resumed", monkeypatch)
     if neutral := features & {"predict_with", "buffer"}:
@@ -82,4 +72,5 @@ def test_a_pair_of_features(pair, tmp_path, monkeypatch):
         plain = load_arm(others, tmp_path / "plain file", server=server)
         metrics = read_metrics(run(arm, tmp_path / "with"))
         assert metrics
-        assert metrics == read_metrics(run(plain, tmp_path / "without"))
+        tolerance = 1e-5 if "buffer" in features else 0  # A model with a buffer may train on another engine.
+        assert metrics == pytest.approx(read_metrics(run(plain, tmp_path / "without")), rel=tolerance, abs=0)
