@@ -1,4 +1,7 @@
-"""Measure how a further, slower host changes the time of a whole command, for one job and for five.
+"""Measure how a further, slower host changes the time of a run, for one job and for five.
+
+A run's time includes the trials of the hosts' speeds. The whole command also starts the hosts, which takes
+longer with every emulated host, because they share this machine's cores.
 
 The cores are imitated. The script needs root and openssh. Unknown arguments go to ``tests.bench.many_cores``.
 """
@@ -17,15 +20,17 @@ def main():
     parser.add_argument("--nodes", type=int, default=24)
     parser.add_argument("--slowdowns", type=float, nargs="+", default=[1.5, 3, 10])
     options, others = parser.parse_known_args()
-    print("jobs  slowdown  seconds  ratio")
+    print("jobs  slowdown  seconds  ratio  ratio of the whole command")
     for count, length in JOBS.items():
         shared = [*length, "--equal-rounds", "--trainers", "--nodes", options.nodes, *others]
         shared += ["--cores", *[options.cores] * options.hosts]
-        before_s = measure(*shared)["command_s"]
+        before = measure(*shared)
         for slowdown in options.slowdowns:
             slow_host = [options.cores, "--slow-host", options.hosts + 1, "--slowdown", slowdown]
-            after_s = measure(*shared, *slow_host)["command_s"]
-            print(f"{count:4}  {slowdown:8}  {after_s:7.1f}  {after_s / before_s:5.2f}", flush=True)
+            after = measure(*shared, *slow_host)
+            before_s, after_s = (each["span_s"] + each["choice_s"] for each in (before, after))
+            line = f"{count:4}  {slowdown:8}  {after_s:7.1f}  {after_s / before_s:5.2f}"
+            print(f"{line}  {after['command_s'] / before['command_s']:5.2f}", flush=True)
 
 
 if __name__ == "__main__":
