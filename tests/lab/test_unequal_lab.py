@@ -119,14 +119,16 @@ def test_the_command_of_the_readme_in_an_unequal_lab(lab5, tmp_path):
     lab5.power_cut(5)
     hosts = tmp_path / "hosts.txt"
     hosts.write_text("".join(f"{name}\n" for name in lab5.addresses))
-    ssh = {"DECENTRAL_SSH": shlex.join(["ssh", "-F", str(lab5.ssh_config)])}
+    (tmp_path / "data").symlink_to(os.environ["DECENTRAL_DATA"])  # The hosts do not see temporary folders.
+    launcher_variables = {"DECENTRAL_SSH": shlex.join(["ssh", "-F", str(lab5.ssh_config)])}
+    launcher_variables["DECENTRAL_DATA"] = str(tmp_path / "data")
     settings = "nodes=12 network.stragglers=6 run.max_rounds=5 data.validation=0.004"
     short = ["five_algorithms", "--scale", "small", "--set=checkpoint.every=2"]
     short += [f"--set={setting}" for setting in settings.split()]
     out = tmp_path / "hosts"
     command = [sys.executable, "-P", "-m", "decentral", "run", *short, "--hosts", hosts, "--out", out]
     with round_differently(lab5, 4), (tmp_path / "output").open("w+") as output:
-        variables = os.environ | ssh | {"PYTHONPATH": str(ROOT)}
+        variables = os.environ | launcher_variables | {"PYTHONPATH": str(ROOT)}
         with subprocess.Popen(command, env=variables, stdout=output, stderr=output) as launcher:
             checkpoints = "*/*/seed-1/checkpoints/*/checkpoint.json"
             wait_for("no checkpoint", lambda: launcher.poll() is not None or any(out.glob(checkpoints)), 600)
@@ -134,7 +136,7 @@ def test_the_command_of_the_readme_in_an_unequal_lab(lab5, tmp_path):
         first = (tmp_path / "output").read_text()
         assert launcher.returncode == 5, first
         (run,) = out.iterdir()
-        resumed = run_cli("resume", run, "--hosts", hosts, timeout_s=600, **ssh)
+        resumed = run_cli("resume", run, "--hosts", hosts, timeout_s=600, **launcher_variables)
     assert resumed.returncode == 0, resumed.stdout
     assert "resuming from checkpoint" in resumed.stdout
     assert "copying the dataset cifar-10-batches-py to h1, h2, h3, h4" in first
