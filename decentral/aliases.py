@@ -302,6 +302,7 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "stop": ":stop_run",
     },
     "launch.protocol": {
+        "TimeTraining": ":TryTraining",
         "Answer": ":TrainerReply", "Array": ":ArraySpec", "AtWork": ":HostBusy", "Book": ":AddressTable",
         "Checkpoint": ":CheckpointMessage", "Deal": ":LoadData", "Dealt": ":DataLoaded", "Draw": ":InitModel",
         "FROM_KEEPER": ":FROM_POOL", "Fork": ":ForkWorkers", "FromKeeper": ":FromPool", "Go": ":Proceed",

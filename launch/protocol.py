@@ -287,9 +287,9 @@ class TryTraining(NamedTuple):
     """
 
     training: bytes
-    timed: bool
-    files: Mapping[str, bytes]
-    paths: Mapping[str, str]
+    timed: bool = True
+    files: Mapping[str, bytes] = {}
+    paths: Mapping[str, str] = {}
 
 
 class Measured(NamedTuple):
