@@ -33,7 +33,9 @@ from decentral.errors import CheckpointError
 from decentral.files.atomic_write import write_atomically
 from decentral.messages import Kind, Message, MessageInfo, Role, Served, Totals, raw_bytes
 from decentral.network.bandwidth_sharing import Flow
+from decentral.network.congestion import Congestion
 from decentral.network.links import Arrival, Transfer
+from decentral.network.packets import Burst, Connection, Parcel
 from decentral.node.local_steps import Batch
 from decentral.node.timekeeper_protocol import (
     AdvanceGrant,
@@ -53,7 +55,7 @@ _NEW_OBJECT, _REFERENCE = range(2)
 _READ_ONLY = "read-only"
 """Marks an array, such as a model fragment, that its receivers can share."""
 _ENUMS = (Kind, Role)
-_SLOTTED_CLASSES = (Batch, Flow, LogicalProcess)
+_SLOTTED_CLASSES = (Batch, Burst, Congestion, Connection, Flow, LogicalProcess, Parcel)
 """The classes whose ``__slots__`` are stored as their fields."""
 _CLASSES: dict[str, Any] = {
     cls.__name__: cls

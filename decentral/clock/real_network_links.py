@@ -186,7 +186,8 @@ class LocalLinks(Links):
         """Finish the transfer to ``receiver``, if it is still in progress."""
         flow = self._active[self._node].get(receiver)
         if flow is not None and flow.item.sequence == sequence:
-            self._finish_transfer(at_ns, flow)  # Ignore the returned arrival: the receiver records it.
+            self._finish_transfer(at_ns, flow)
+            self._schedule_arrival(at_ns, flow)  # Ignore the returned arrival: the receiver records it.
         return []
 
     # Overrides of the emulated links that also manage the payloads

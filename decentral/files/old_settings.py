@@ -18,7 +18,12 @@ _COMPONENT_VALUES: Mapping[tuple[str, str], Mapping[str, Any]] = {
     ("data", "cifar100"): {"model": "gn_lenet"},
 }
 """The same for the settings of built-in components."""
-_LINK_VALUES: Mapping[str, Any] = {"tcp": False, "tcp_window_bytes": None, "sharing_tolerance": None}
+_LINK_VALUES: Mapping[str, Any] = {
+    "tcp": False,
+    "tcp_window_bytes": None,
+    "sharing_tolerance": None,
+    "queue_ms": None,
+}
 
 
 def depends_on_sending_rule(network: Mapping[str, Any]) -> bool:

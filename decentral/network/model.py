@@ -39,6 +39,10 @@ def without_repeats(array: AnyArray) -> AnyArray:
     return array[tuple(slice(None if stride else 1) for stride in array.strides)]
 
 
+IMPLIED_BY_QUEUE = {"tcp": True, "contention": "both"}
+"""The defaults of an experiment that sets ``network.queue_ms``."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class LinkSettings:
     """Settings that all emulated networks share. They control how transfers use the links.
@@ -83,6 +87,10 @@ class LinkSettings:
             bandwidth by more than this fraction. No link ever carries more than its bandwidth plus this
             fraction. A good value is 0.02. This setting requires ``tcp = true``. By default, the rates of all
             transfers are recomputed whenever a transfer starts or ends.
+        queue_ms: The length of the queue in front of each node's download link, in milliseconds at the link's
+            bandwidth. A typical value is 50. Messages then travel as TCP packets, which wait in these queues,
+            and are sent again if a queue is full or a packet is lost. An outage only delays a message. This
+            setting turns on ``tcp`` and ``contention = "both"``. By default, there are no queues.
     """
 
     concurrency: Annotated[int, Ge(1)] | Literal["all"] = 1
@@ -97,6 +105,7 @@ class LinkSettings:
     tcp: bool = False
     tcp_window_bytes: Annotated[int, Ge(4096), Le(2**31)] | None = None
     sharing_tolerance: Annotated[float, Ge(0.001), Le(0.1)] | None = None
+    queue_ms: Annotated[float, Ge(1), Le(60_000)] | None = None
 
     @property
     def overhead_ns(self) -> int:
@@ -204,6 +213,25 @@ class NetworkModel:
             problem = "this setting approximates how TCP shares bandwidth, but TCP emulation is off"
             advice = "set network.tcp = true, or remove this key"
             raise ConfigError(format_problem("network.sharing_tolerance", tolerance, problem, advice))
+        if self.settings.queue_ms is not None:
+            self._check_queue_settings()
+
+    def _check_queue_settings(self) -> None:
+        """Raise ``ConfigError`` if a setting contradicts ``queue_ms``."""
+        settings = self.settings
+        found = {
+            "network.tcp": (settings.tcp, True, "sends TCP packets"),
+            "network.contention": (settings.contention, "both", "limits the downloads"),
+            "network.sharing_tolerance": (settings.sharing_tolerance, None, "computes no rates"),
+            "run.legacy_sending": (self.legacy_sending, False, "does not wait for receipts"),
+        }
+        problems = [
+            format_problem(key, value, f"a network with queue_ms {reason}", "remove one of the two keys")
+            for key, (value, needed, reason) in found.items()
+            if value != needed
+        ]
+        if problems:
+            raise ConfigError(problems)
 
     def __getstate__(self) -> dict[str, object]:
         """Return the fields for pickling. Cached matrices are left out, because pickle would expand them."""

@@ -70,7 +70,7 @@ class Period(BaseModel):
             ``until_s``. For example, with 2, training takes twice as long.
         cut: If true, the affected links are down from ``from_s`` to ``until_s``. A transfer in progress is
             aborted. The aborted message stays in the send queue and is sent again from the beginning when the
-            link is back.
+            link is back. With ``network.queue_ms``, the transfer only pauses.
         away: If true, the nodes listed in ``nodes`` are offline from ``from_s`` to ``until_s``. Offline nodes
             do not communicate or train.
         returns_with: The model that a node has when it comes back online after ``away = true``. With ``own``,
@@ -591,12 +591,17 @@ class ChangingLinks(Links):
 
     A message that was completely sent before the link went down still arrives.
 
+    With ``queue_ms``, a transfer is only paused, as on a TCP connection. Meanwhile, it does not count toward
+    the limits on simultaneous transfers. It continues as soon as its link is back, even beyond these limits.
+
     Args:
         timeline: the network conditions over time.
         traced_ns: transfers that start before this time are recorded in ``transfers``.
     """
 
     NOT_SAVED: ClassVar[str] = f"{Links.NOT_SAVED} _timeline _now"
+    _paused: dict[tuple[int, int], Flow]
+    """The paused transfers by sender and destination. Only a network with queues has this attribute."""
 
     def __init__(self, timeline: Timeline, traced_ns: int = 0) -> None:
         self._timeline = timeline
@@ -608,6 +613,8 @@ class ChangingLinks(Links):
         self._changes = 0
         # The (sender, sequence) of interrupted messages that were already reported in `started`.
         self._told: set[tuple[int, int]] = set()
+        if self._packets is not None:
+            self._paused = {}
         self._set_limits()
 
     @property
@@ -629,16 +636,26 @@ class ChangingLinks(Links):
         self._advance_time(now_ns)
         self._changes = bisect_right(self.changes_ns, now_ns)
         before, self._now = self._now, self._timeline.conditions(self._changes)
-        may_start = {*np.flatnonzero((before.cut & ~self._now.cut).any(axis=1)).tolist()}
+        is_back = before.cut & ~self._now.cut
+        may_start = {*np.flatnonzero(is_back.any(axis=1)).tolist()}
         for sender, active in enumerate(self._active):
-            sending = self._transmitting_flows(sender) if active else ()
+            sending = Links._transmitting_flows(self, sender) if active else ()
             interrupted = [flow for flow in sending if self._now.cut[sender, flow.item.destination]]
             for flow in sorted(interrupted, key=attrgetter("order"), reverse=True):
-                self._interrupt_and_requeue(now_ns, flow, rules[sender])
+                if self._packets is None:
+                    self._interrupt_and_requeue(now_ns, flow, rules[sender])
+                else:
+                    self._release_slot(now_ns, sender, flow.item.destination)
+                    self._paused[sender, flow.item.destination] = flow
                 may_start.add(sender)
         if self._now.network is not before.network:
             self._flows.update_limits(now_ns, self._now.network)
             self._cache_network(self._now.network)
+        if self._packets is not None:
+            self._packets.cut = self._now.cut
+            for pair in [pair for pair in self._paused if is_back[pair]]:
+                self._take_slot(now_ns, self._paused.pop(pair))
+            self._packets.continue_connections(now_ns, is_back)
         for sender in sorted(may_start):
             if self._queues[sender]:
                 self._start_transfers(now_ns, sender)
@@ -646,6 +663,16 @@ class ChangingLinks(Links):
     def _set_limits(self) -> None:
         self._flows.set_limits(self._now.network)
         self._cache_network(self._now.network)
+        if self._packets is not None:
+            self._packets.cut = self._now.cut
+
+    def _transmitting_flows(self, sender: int) -> list[Flow]:
+        paused = () if self._packets is None else self._paused.values()
+        return [*super()._transmitting_flows(sender), *(flow for flow in paused if flow.sender == sender)]
+
+    def _release_slot(self, now_ns: int, sender: int, destination: int) -> None:
+        if self._packets is None or self._paused.pop((sender, destination), None) is None:
+            super()._release_slot(now_ns, sender, destination)
 
     def _interrupt_and_requeue(self, now_ns: int, flow: Flow, rule: QueueRule) -> None:
         """Interrupt a transfer, and put its message back at the head of the send queue.

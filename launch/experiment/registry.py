@@ -34,6 +34,7 @@ from decentral.errors import ConfigError, format_key_path, format_problem, sugge
 from decentral.files.text import NamesFile
 from decentral.launch.experiment.document import format_validation_error
 from decentral.launch.experiment.schema import COMPONENT_KEYS, Component, DataSettings, Kind
+from decentral.network.model import IMPLIED_BY_QUEUE
 from decentral.signatures import read_annotations, read_parameters
 
 INJECTED_FIELDS: Mapping[Kind, Mapping[str, str]] = {
@@ -373,9 +374,12 @@ def validate_settings(kind: Kind, component: Component) -> BaseModel:
     model = settings_model(kind, cls)
     if isinstance(component, DataSettings) and component.custom_model is not None:
         model = create_model(cls.__name__, __base__=model, model=(str, ...))
+    settings = component.settings
+    if kind == "network" and "queue_ms" in model.model_fields and settings.get("queue_ms") is not None:
+        settings = IMPLIED_BY_QUEUE | settings
     try:
         # Validating as JSON accepts a list for a tuple and a string for a path, and converts nothing else.
-        return model.model_validate_json(json.dumps(component.settings, default=str))
+        return model.model_validate_json(json.dumps(settings, default=str))
     except ValidationError as error:
         injected_hints = {
             key: f"set {source_key} instead"

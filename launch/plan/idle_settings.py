@@ -36,8 +36,10 @@ RULES = (
     Rule("network", "intra_mbps intra_ms", "no two nodes are in the same region",
          lambda job: job.arm.network.name == "aws10" and job.arm.nodes <= 10 and not job.world.server),
     Rule("network", "contention", "the nodes' download bandwidth is unlimited",
-         lambda job: _has_plain_links(job) and np.isinf(job.world.network.downlink_bps).all()),
-    Rule("network", "loss tcp_window_bytes sharing_tolerance", "transfers take no time on the ideal network",
+         lambda job: _has_plain_links(job) and np.isinf(job.world.network.downlink_bps).all()
+         and job.world.network.settings.queue_ms is None),
+    Rule("network", "loss tcp_window_bytes sharing_tolerance queue_ms",
+         "transfers take no time on the ideal network",
          lambda job: job.arm.network.name == "ideal" and not _limits_speed(job)),
     Rule("network", "concurrency incoming abort_on_flush", "transfers take no time on the ideal network",
          lambda job: job.arm.network.name == "ideal" and not _has_delays(job)),

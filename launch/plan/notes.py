@@ -53,6 +53,7 @@ from decentral.launch.plan.equivalent_arms import equivalent_arm_notes
 from decentral.launch.plan.gradient_checks import describe_unused_optimizer
 from decentral.launch.plan.idle_settings import describe_idle_settings
 from decentral.launch.plan.mixing_matrices import describe_weights
+from decentral.launch.plan.network_model import describe_network_model
 from decentral.launch.plan.per_node import local_test_set_notes, per_node_notes
 from decentral.launch.plan.plan import representative_jobs
 from decentral.launch.plan.prediction_notes import describe_predictions
@@ -139,6 +140,7 @@ def _job_notes(
         + _ignored_downloads_note(job)
         + _window_note(job)
         + _exact_sharing_note(job)
+        + describe_network_model(job)
         + per_node_notes(job.arm)
         + cache(partial(local_test_set_notes, job), "test sets", job.training.untrained, samples_key(job))
         + cache(partial(_undefined_metric_notes, job), samples_key(job))
@@ -325,7 +327,7 @@ def _exact_sharing_note(job: JobSpec) -> list[str]:
     the algorithm's traffic is irregular, the estimate assumes one transfer per node.
     """
     settings, n = job.world.network.settings, job.arm.nodes
-    if not settings.tcp or settings.sharing_tolerance is not None:
+    if not settings.tcp or settings.sharing_tolerance is not None or settings.queue_ms is not None:
         return []
     traffic = None if has_irregular_traffic(job.arm) else estimate_traffic(job)
     limits = [limit for limit in (settings.concurrency, settings.incoming) if limit != "all"]

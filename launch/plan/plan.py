@@ -183,6 +183,8 @@ def _describe_network(job: JobSpec) -> str:
             )
     if tolerance := model.settings.sharing_tolerance:
         phrases.append(f"approximate bandwidth sharing (tolerance {100 * tolerance:g} %)")
+    if queue_ms := model.settings.queue_ms:
+        phrases.append(f"queues of {queue_ms:g} ms")
     files = sum(period.path is not None for period in arm.timeline)
     counts = {"period": len(arm.timeline) - files, "file": files}
     if timeline_counts := [_format_count(count, noun) for noun, count in counts.items() if count]:

@@ -38,11 +38,14 @@ def describe_network_assumptions(run: Run) -> str:
         if run.settings.get(arm, {}).get("network", {}).get("name") == "ideal":
             continue
         tcp = "with" if header.get("tcp") else "without"
-        descriptions.add(f"{_BOTTLENECKS[contention]}, and messages travel {tcp} the overhead of TCP")
+        travel = f"{tcp} the overhead of TCP"
+        if queue_s := header.get("queue_s"):
+            travel = f"as TCP packets through queues of {1000 * queue_s:g} ms"
+        descriptions.add(f"{_BOTTLENECKS[contention]}, and messages travel {travel}")
         arms.add(arm)
     if not descriptions:
         return ""
-    network = "The arms' networks differ in whether they limit download bandwidth or emulate TCP."
+    network = "The arms' networks differ in whether they limit download bandwidth or emulate TCP or queues."
     if len(descriptions) == 1:
         network = f"In the emulated network, {descriptions.pop()}."
     if (durations := find_durations(run, arms)) is None:

@@ -19,6 +19,7 @@ _NAMES = {
     "compute.time_per_round": "training time per round (s)",
     "compute.time_per_step": "training time per step (s)",
     "data.partition.alpha": "Dirichlet concentration",
+    "network.queue_ms": "queue length (ms)",
     "train.lr": "learning rate",
     "train.batch": "batch size",
     "fragments.count": "number of fragments",

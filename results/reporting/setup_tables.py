@@ -163,11 +163,16 @@ def _describe_emulation(run: Run, arm: str) -> dict[str, str]:
     )
     tolerance = effective.get("sharing_tolerance")
     pair_mbps = [bps / 1e6 for bps in effective.get("pair_bps", ())]
+    sharing = _CONTENTION.get("both, tcp" if tcp and contention == "both" else contention, DASH)
+    if queue_ms := effective.get("queue_ms"):
+        sharing = (
+            f"packets wait in a queue of {queue_ms:g} ms before each downlink, or are dropped and sent again"
+        )
     return {
         "network": str(network.get("name") or DASH),
         "uplinks": _describe_uplinks(run, arm),
         "link bandwidth": format_range(pair_mbps[0], pair_mbps[1], "Mbit/s") if pair_mbps else DASH,
-        "contention": _CONTENTION.get("both, tcp" if tcp and contention == "both" else contention, DASH),
+        "contention": sharing,
         "concurrency": _CONCURRENCY.get(concurrency, f"{concurrency} per sender")
         + ("" if effective.get("incoming", "all") == "all" else f", {effective['incoming']} per receiver"),
         "TCP": f"headers, acknowledgments, slow start after an idle period{window}" if tcp else DASH,

@@ -342,7 +342,7 @@ MAY_CHANGE_NOTHING = {
     "acts only when a bound is reached": "run.max_rounds run.time_limit_s algorithm.request_timeout_s "
     "algorithm.deadline_s algorithm.limit network.min_mbps network.tcp_window_bytes",
     "acts only if messages queue up or overlap": "algorithm.flush algorithm.queue network.abort_on_flush "
-    "network.concurrency network.contention network.incoming network.sharing_tolerance",
+    "network.concurrency network.contention network.incoming network.sharing_tolerance network.queue_ms",
     "may choose the same nodes": "network.which compute.slow_which algorithm.roles topology.roles",
     "may give the same small graph": "topology.rows topology.columns topology.dynamic topology.per_fragment",
     "acts only every few rounds": "algorithm.beta privacy.every privacy.measures privacy.samples",
@@ -401,7 +401,9 @@ def find_masked_keys(keys: Keys) -> set[str]:
     if "algorithm.server_latency_ms" in keys:
         prefixes.append("network.latency")
     if keys["network.name"] == "ideal":  # Extra bytes take no time.
-        prefixes += ["network.overhead_bytes", "network.tcp"]
+        prefixes += ["network.overhead_bytes", "network.tcp", "network.queue_ms"]
+    if "network.queue_ms" in keys:
+        prefixes.append("network.tcp")
     if "run.test_every_s" in keys:
         prefixes.append("run.test_after")
     if "timeline.from_s" in keys or "timeline.until_s" in keys:  # The period may contain no event.

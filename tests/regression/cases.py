@@ -160,6 +160,7 @@ _CASES = [
         "tcp_tolerance",
         {**_ARMS["mosaic"], **_CONCURRENT_TRANSFERS, "network.tcp": True, "network.sharing_tolerance": 0.02},
     ),
+    Case("queues", {**_DIVSHARE, "network.queue_ms": 20.0, "network.loss": 0.05, "network.latency_ms": 1.0}),
     Case("shared_links", {**_ARMS["mosaic"], **_CONCURRENT_TRANSFERS, "network.loss": 0.02}),
     Case("churn_asynchronous", {**_DIVSHARE, "timeline": _CHURN}),
     Case("churn_synchronous", {**_EPIDEMIC, "timeline": _CHURN}),

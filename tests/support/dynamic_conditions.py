@@ -57,7 +57,7 @@ def make_dynamic_arm(variant: str, seed: int = 0, **tables: Any) -> Arm:
     return make_network_arm(
         name,
         settings,
-        network=NETWORKS[rng.choice(networks)],
+        network=tables.pop("network", NETWORKS[rng.choice(networks)]),
         compute=UNEVEN_COMPUTE,
         timeline=make_random_timeline(rng),
         adversaries={"count": rng.randint(0, 2), "attack": "noise", "scale": 0.1},

@@ -45,7 +45,7 @@ def component(name, **settings):
         (
             {"network": component("star", **LINKS)},
             "network.settings",
-            LINKS | {"tcp": False, "tcp_window_bytes": None, "sharing_tolerance": None},
+            LINKS | {"tcp": False, "tcp_window_bytes": None, "sharing_tolerance": None, "queue_ms": None},
         ),
         ({"network": component("ideal")}, "network.settings", {}),
         ({"network": component("star", fast_mbps=9.0)}, "network.settings.min_mbps", None),
