@@ -12,8 +12,9 @@ from decentral.results.plots.style import encode_figure, new_figure
 NETWORKS = ("stragglers", "wide area", "home links")
 BARS = {
     "real": ("Linux sockets", "#222222"),
-    "tcp": ("emulated with TCP and download limits", "#0072B2"),
-    "default": ("emulated with the defaults", "#C8C8C8"),
+    "queues": ("emulated with queues", "#0072B2"),
+    "tcp": ("with TCP and download limits", "#56B4E9"),
+    "default": ("with the defaults", "#C8C8C8"),
 }
 TITLES = {
     "DivShare": "fragments\nper round",
@@ -27,7 +28,7 @@ TITLES = {
 def draw_validation(results: pd.DataFrame) -> Figure:
     """Draw a panel for each algorithm and network. Nodes send one message at a time."""
     rows = results[results["sending"] == "one at a time"].set_index(["network", "algorithm"])
-    figure, panels = new_figure(len(NETWORKS) * len(TITLES), 3.4, columns=len(TITLES))
+    figure, panels = new_figure(len(NETWORKS) * len(TITLES), 3.8, columns=len(TITLES))
     cells = [(network, algorithm) for network in NETWORKS for algorithm in TITLES]
     labels, colors = zip(*BARS.values(), strict=True)
     for axes, (network, algorithm) in zip(panels, cells, strict=True):

@@ -4,8 +4,8 @@
     python -m tests.bench.sockets Mosaic "wide area"              # only the cases with these names
     python -m tests.bench.sockets far --set fragments=4 --set "latency_ms=[25, 25]"
 
-Each line has the real results and their median, the emulated result with TCP and download limits, and the
-result with the default network settings. Trust a line only if ``late_ms`` is below 1.
+Each line has the real results and their median, and the results of the three emulated network models.
+Trust a line only if ``late_ms`` is below 1.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from pathlib import Path
 from statistics import median
 
 from tests.bench.sockets.cases import list_cases
-from tests.bench.sockets.emulated import EmulatedNetwork
+from tests.bench.sockets.emulated import MODELS, EmulatedNetwork
 from tests.bench.sockets.linux import LinuxNetwork
 
-COLUMNS = "network", "sending", "algorithm", "unit", "real", "tcp", "default", "real_runs", "late_ms"
+COLUMNS = "network", "sending", "algorithm", "unit", "real", *MODELS, "real_runs", "late_ms"
 
 
 def run_on_sockets(schedule, scenario, wire_program):
@@ -53,7 +53,7 @@ def main():
             with multiprocessing.get_context("fork").Pool(1, maxtasksperchild=1) as pool:
                 work = [(schedule, scenario, wire_program)] * options.runs
                 real, late_ms = zip(*pool.starmap(run_on_sockets, work, chunksize=1), strict=True)
-            emulated = [schedule(scenario).play(EmulatedNetwork(scenario, tcp=tcp)) for tcp in (True, False)]
+            emulated = [schedule(scenario).play(EmulatedNetwork(scenario, name)) for name in MODELS]
             figures = [f"{value:.4g}" for value in (median(real), *emulated)]
             writer.writerow([*key, schedule.unit, *figures, " ".join(f"{x:.4g}" for x in real), max(late_ms)])
             sys.stdout.flush()

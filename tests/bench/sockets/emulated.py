@@ -9,16 +9,21 @@ from decentral.network.model import LinkSettings, NetworkModel
 from decentral.seeding import Seeds
 from tests.bench.sockets.scenario import NODES
 
+MODELS = "queues", "tcp", "default"
+
 
 class EmulatedNetwork:
-    """Emulates a scenario with TCP and download limits, or else with the default settings."""
+    """Emulates a scenario with one of the ``MODELS``: queues, TCP with download limits, or the defaults."""
 
-    def __init__(self, scenario, *, tcp=True):
+    def __init__(self, scenario, name="tcp"):
         def to_bps(bandwidths_mbps):
             return np.array([1e6 * mbps or np.inf for mbps in bandwidths_mbps])
 
         settings = LinkSettings(
-            tcp=tcp, contention="both" if tcp else "uplink", concurrency="all" if scenario.parallel else 1
+            tcp=name != "default",
+            contention="uplink" if name == "default" else "both",
+            queue_ms=scenario.queue_ms if name == "queues" else None,
+            concurrency="all" if scenario.parallel else 1,
         )
         model = NetworkModel(
             n=NODES,

@@ -16,9 +16,9 @@ with (ROOT / "docs/curves/validation.csv").open(encoding="utf-8") as file:
 CASES = {key: (schedule, scenario) for key, schedule, scenario in list_cases()}
 
 
-def emulate(*key):
+def emulate(*key, model="tcp"):
     schedule, scenario = CASES[key]
-    return schedule(scenario).play(EmulatedNetwork(scenario))
+    return schedule(scenario).play(EmulatedNetwork(scenario, model))
 
 
 def read_real(*key):
@@ -44,8 +44,19 @@ def test_fast_divshare_nodes_deliver_as_many_fragments_as_on_sockets(network, se
 
 
 @pytest.mark.slow
-def test_the_manual_has_the_current_emulated_results():
+@pytest.mark.parametrize("model", ["tcp", pytest.param("queues", marks=pytest.mark.exhaustive)])
+def test_the_manual_has_the_current_emulated_results(model):
     keys = [key for key in CASES if key[0] in NETWORKS]
-    assert [emulate(*key) for key in keys] == pytest.approx(
-        [float(STORED[key]["tcp"]) for key in keys], rel=1e-3
+    assert [emulate(*key, model=model) for key in keys] == pytest.approx(
+        [float(STORED[key][model]) for key in keys], rel=1e-3
     )
+
+
+def test_queues_are_on_average_no_further_from_sockets_than_flows():
+    rows = [row for key, row in STORED.items() if key[0] in NETWORKS]
+    assert len(rows) == 30
+
+    def sum_errors(model):
+        return sum(abs(float(row[model]) / float(row["real"]) - 1) for row in rows)
+
+    assert sum_errors("queues") <= sum_errors("tcp")

@@ -1,0 +1,212 @@
+"""Whole jobs on the network with queues, against measurements on Linux and in ns-3."""
+
+import csv
+from collections import defaultdict
+from contextlib import closing
+from itertools import permutations
+from statistics import fmean, geometric_mean, median
+
+import pytest
+
+from decentral.errors import ConfigError
+from decentral.launch.executors.cluster import ClusterExecutor
+from decentral.launch.hosts.remote import LocalStarter
+from decentral.launch.plan.study import load_study_file
+from decentral.launch.run_folder.folder import JobFolder
+from tests.bench.ns3.jobs import measure_job
+from tests.bench.ns3.settings import draw_settings, make_job
+from tests.support.asynchronous_arms import (
+    UNEVEN_COMPUTE,
+    assert_messages_conserved,
+    make_network_arm,
+    read_message_totals,
+    star,
+)
+from tests.support.builtin_algorithms import ALGORITHMS
+from tests.support.dynamic_conditions import make_dynamic_arm
+from tests.support.fleets import make_loopback_hosts
+from tests.support.harness import list_note_texts, run
+from tests.support.paths import ROOT
+from tests.support.resumed_runs import assert_resume_is_identical, read_reproducible_output
+from tests.support.tiers import mark_exhaustive
+
+UNTRAINED = """
+name = "queues"
+seeds = [1]
+data = "digits"
+train = { mode = "none", lr = 0.1, batch = 8, local_steps = 1 }
+run.test_after = 1000
+network.name = "star"
+"""
+MOSAIC = """
+algorithm = "mosaic"
+topology = { name = "regular", degree = 4, dynamic = true }
+fragments.count = 16
+"""
+EL = """
+algorithm = "epidemic"
+topology = { name = "regular", degree = 4, dynamic = true }
+"""
+DIVSHARE = """
+algorithm = { name = "divshare", recipients = 4 }
+fragments.count = 10
+"""
+DEFAULT_LINKS = (
+    "nodes=16 compute.time_per_round=0.01315 run.max_rounds=6 network.fast_mbps=60 network.stragglers=8 "
+    "network.which=first network.sd_mbps=0.0 network.latency_ms=0.1"
+)
+LOSSY_LINKS = (
+    "nodes=12 compute.time_per_round=0.2 run.max_rounds=40 network.fast_mbps=20 network.latency_ms=25 "
+    "network.loss=0.01"
+)
+LINKS_WITH_GAPS = (
+    "nodes=2 topology.degree=1 compute.time_per_round=0.1 run.time_limit_s=20 network.fast_mbps=0.1 "
+    "network.latency_ms=1 timeline=[{path='trace.csv'}]"
+)
+QUEUES = "network.queue_ms=50"
+FLOWS = "network.tcp=true network.contention=both"
+
+
+@pytest.fixture(autouse=True)
+def trace(tmp_path, monkeypatch):
+    """Write a trace whose bandwidth is 0 for 0.1 s in every 2 s."""
+    gaps = "".join(f"{2 * i},0.1\n{2 * i + 1.9},0\n" for i in range(10))
+    (tmp_path / "trace.csv").write_text(f"time,rate_mbps\n{gaps}20,0.1\n")
+    monkeypatch.chdir(tmp_path)
+
+
+def load(folder, algorithm, *overrides):
+    (folder / "queues.toml").write_text(UNTRAINED + algorithm)
+    return load_study_file(folder / "queues.toml", " ".join(overrides).split())
+
+
+@pytest.mark.parametrize(("algorithm", "linux_s"), [(MOSAIC, 0.089), (EL, 0.103)], ids=["Mosaic", "EL"])
+def test_a_round_with_small_messages_takes_as_long_as_on_linux(algorithm, linux_s, tmp_path):
+    result = run(load(tmp_path, algorithm, DEFAULT_LINKS, QUEUES).jobs[0].arm, tmp_path / "job")
+    end_s = max(times[-1] for times in result.column("round", "time_s"))
+    assert end_s / 6 == pytest.approx(linux_s, rel=0.1)
+
+
+def test_packet_loss_holds_back_as_few_fragments_as_on_linux(tmp_path):
+    run(load(tmp_path, DIVSHARE, LOSSY_LINKS, QUEUES).jobs[0].arm, tmp_path / "job")
+    totals = read_message_totals(tmp_path / "job").values()
+    arrived = sum(each["delivered"] + each["replaced"] for each in totals)
+    assert arrived / sum(each["made"] for each in totals) == pytest.approx(0.95, abs=0.03)
+
+
+@pytest.mark.parametrize("algorithm", [MOSAIC, EL], ids=["Mosaic", "EL"])
+def test_short_gaps_in_a_trace_do_not_restart_a_message(algorithm, tmp_path):
+    result = run(load(tmp_path, algorithm, LINKS_WITH_GAPS, QUEUES).jobs[0].arm, tmp_path / "job")
+    assert [rounds[-1] for rounds in result.column("round", "round")] == [8, 8]
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_fragments_at_slow_nodes_are_as_old_as_on_linux():
+    """In this cell of winner_map, Linux gives DivShare no lead over Mosaic."""
+    study = load_study_file(ROOT / "tests/bench/ns3/trained.toml", ())
+    jobs = [job for job in study.jobs if job.arm.name.startswith("DivShare")][:3]
+    assert [(job.seed, job.arm.compute.slow_factor) for job in jobs] == [(1, 1), (2, 1), (3, 1)]
+    results = [measure_job(job, on_ns3=False, target=0.7) for job in jobs]
+    assert fmean(each["age_at_slow_s"] for each in results) == pytest.approx(0.145, rel=0.25)
+    assert fmean(each["to_target_s"] for each in results) == pytest.approx(0.61, rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("links", "fault"),
+    [
+        (DEFAULT_LINKS, "arrive fresher than on a real network"),
+        (LOSSY_LINKS, "packet loss slows a sender down"),
+        (LINKS_WITH_GAPS, "restarts a message"),
+    ],
+    ids=["small messages", "loss", "gaps"],
+)
+def test_a_note_names_the_key_where_flows_are_known_to_be_wrong(links, fault, tmp_path):
+    def list_notes(model):
+        return [note for note in list_note_texts(load(tmp_path, MOSAIC, links, model)) if "queue_ms" in note]
+
+    (note,) = list_notes(FLOWS)
+    assert fault in note
+    assert list_notes(QUEUES) == []
+
+
+def test_large_messages_get_a_note_only_if_their_packets_are_expensive(tmp_path):
+    def list_notes(*overrides):
+        notes = list_note_texts(load(tmp_path, EL, DEFAULT_LINKS, *overrides))
+        return [note for note in notes if "queue_ms" in note]
+
+    assert list_notes(FLOWS) == list_notes(QUEUES) == []
+    (note,) = list_notes(QUEUES, "run.max_rounds=100000")
+    assert "minutes of one core per job" in note
+
+
+def test_the_key_turns_on_tcp_and_download_limits(tmp_path):
+    settings = load(tmp_path, EL, DEFAULT_LINKS, QUEUES).jobs[0].world.network.settings
+    assert (settings.tcp, settings.contention) == (True, "both")
+    with pytest.raises(ConfigError, match=r"network\.tcp = false: a network with queue_ms"):
+        load(tmp_path, EL, DEFAULT_LINKS, QUEUES, "network.tcp=false")
+
+
+LOSSY_STAR = star(stragglers=4, latency_ms=0.01, concurrency=2, loss=0.05, queue_ms=1.0)
+RESUMED = ("divshare", "mosaic", "adpsgd", "fedavg")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_every_algorithm_runs_and_accounts_for_its_messages(name, tmp_path):
+    run(make_network_arm(name, network=LOSSY_STAR, rounds=4), tmp_path)
+    assert_messages_conserved(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RESUMED)
+def test_a_resume_with_outages_is_bit_identical(name, tmp_path, monkeypatch):
+    assert_resume_is_identical(make_dynamic_arm(name, network=LOSSY_STAR), tmp_path, monkeypatch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", mark_exhaustive(RESUMED, except_for=["divshare"]))
+def test_two_hosts_and_inline_are_bit_identical(name, tmp_path):
+    arm = make_network_arm(name, network=LOSSY_STAR, compute=UNEVEN_COMPUTE)
+    with closing(ClusterExecutor(make_loopback_hosts(2), LocalStarter())) as executor:
+        run(arm, tmp_path / "hosts", executor=executor)
+    run(arm, tmp_path / "inline")
+    on_hosts, inline = (read_reproducible_output(JobFolder(tmp_path / each)) for each in ("hosts", "inline"))
+    assert on_hosts == inline
+
+
+def read_stored(name):
+    with (ROOT / "docs/curves" / name).open(encoding="utf-8") as file:
+        return list(csv.DictReader(file))
+
+
+@pytest.mark.parametrize(("figures", "limit"), [({"round_s", "deliveries"}, 0.1), ({"age_s"}, 0.2)])
+def test_the_median_error_against_ns3(figures, limit):
+    rows = [row for row in read_stored("ns3-random.csv") if row["figure"] in figures]
+    assert len(rows) == 20 * 5
+    assert median(abs(float(row["queues"]) / float(row["ns3"]) - 1) for row in rows) <= limit
+
+
+@pytest.mark.parametrize("number", mark_exhaustive(range(20), except_for=[4]))
+def test_the_stored_comparison_with_ns3_has_the_current_results(number):
+    stored = defaultdict(dict)
+    for row in read_stored("ns3-random.csv"):
+        if row["setting"] == str(number) and row["figure"] != "cpu_s":
+            stored[row["algorithm"]][row["figure"]] = float(row["queues"])
+    assert len(stored) == 5
+    for name, figures in stored.items():
+        found = measure_job(make_job(draw_settings()[number], name), on_ns3=False)
+        assert {figure: found[figure] for figure in figures} == pytest.approx(figures, rel=1e-3)
+
+
+def test_trained_algorithms_have_the_same_order_as_on_ns3():
+    times = defaultdict(lambda: defaultdict(list))
+    for row in read_stored("ns3-trained.csv"):
+        if row["figure"] == "to_target_s":
+            algorithm, _, scenario = row["arm"].partition(" ")
+            times[scenario][algorithm].append((float(row["ns3"]), float(row["queues"])))
+    assert [len(seeds) for each in times.values() for seeds in each.values()] == [3] * 4 * 5
+    for by_algorithm in times.values():
+        means = [[*map(geometric_mean, zip(*seeds, strict=True))] for seeds in by_algorithm.values()]
+        for (first_ns3, first), (second_ns3, second) in permutations(means, 2):
+            assert first < second or second_ns3 <= 1.2 * first_ns3
