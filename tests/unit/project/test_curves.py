@@ -148,7 +148,7 @@ def test_winner_map_follows_from_the_stored_times() -> None:
     cells = defaultdict(lambda: defaultdict(list))
     columns = ("below_target_s", "time_to_target", "below_bytes", "bytes")
     for row in read_rows(CURVES / "winner-map.csv"):
-        cell = row["network.tcp"], row["compute.slow_factor"], row["network.straggler_factor"]
+        cell = row["compute.slow_factor"], row["network.straggler_factor"]
         cells[cell][row["arm"]].append([float(row[name]) for name in columns])
     expected = []
     ratios = defaultdict(list)
@@ -165,7 +165,7 @@ def test_winner_map_follows_from_the_stored_times() -> None:
             megabytes = np.array(jobs[arm])[:, 2:].mean() / 1e6
             expected += [arm, f"{ratios[arm][-1]:.2f}\N{MULTIPLICATION SIGN}", f"{megabytes:#.2g} MB"]
     texts = re.findall(r"<!-- (.*?) -->", (CURVES / "winner-map.svg").read_text(encoding="utf-8"))
-    assert len(cells) == 12
+    assert len(cells) == 6
     assert [text for text in texts if text in expected] == expected
     page = (ROOT / "docs/results/studies.md").read_text(encoding="utf-8")
     assert f"faster than all others in {winners.count('DivShare')} cells" in page
