@@ -19,10 +19,12 @@ def main():
     parser.add_argument("--cores", type=int, default=2, help="of each host")
     parser.add_argument("--nodes", type=int, default=24)
     parser.add_argument("--slowdowns", type=float, nargs="+", default=[1.5, 3, 10])
+    parser.add_argument("--steps", type=int, default=64, help="the local steps of a round")
     options, others = parser.parse_known_args()
     print("jobs  slowdown  seconds  ratio  ratio of the whole command")
     for count, length in JOBS.items():
         shared = [*length, "--equal-rounds", "--trainers", "--nodes", options.nodes, *others]
+        shared += ["--steps", options.steps]
         shared += ["--cores", *[options.cores] * options.hosts]
         before = measure(*shared)
         for slowdown in options.slowdowns:
