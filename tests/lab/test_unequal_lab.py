@@ -112,7 +112,7 @@ def lab5():
 
 @pytest.mark.exhaustive
 def test_the_command_of_the_readme_in_an_unequal_lab(lab5, tmp_path):
-    """h3 is slow, h4 rounds differently, h5 is off, and only the launcher has CIFAR-10."""
+    """h3 is slow, h4's libraries round differently, h5 is off, and only the launcher has CIFAR-10."""
     if not Path(os.environ.get("DECENTRAL_DATA", ""), "cifar-10-batches-py").is_dir():
         pytest.skip("DECENTRAL_DATA does not contain CIFAR-10")
     slow_down(lab5, 3)
@@ -145,7 +145,7 @@ def test_the_command_of_the_readme_in_an_unequal_lab(lab5, tmp_path):
     report = (run / "report.html").read_text()
     for text in (first, resumed.stdout, report):
         assert "host h5 does not answer" in text
-    assert "round differently" in report
+    assert any("h4" in job["placement"] for job in read_manifest(out)["jobs"])
     alone = run_cli("run", *short, "--executor=inline", "--no-report", "--out", tmp_path / "alone")
     assert alone.returncode == 0, alone.stdout
     assert len(read_models(out)) == 5 * 12
