@@ -12,9 +12,9 @@ from decentral.results.plots.style import encode_figure, new_figure
 NETWORKS = ("stragglers", "wide area", "home links")
 BARS = {
     "real": ("Linux sockets", "#222222"),
-    "queues": ("emulated with queues", "#0072B2"),
-    "tcp": ("with TCP and download limits", "#56B4E9"),
-    "default": ("with the defaults", "#C8C8C8"),
+    "queues": ("queues", "#0072B2"),
+    "tcp": ("TCP flows", "#56B4E9"),
+    "default": ("default network", "#C8C8C8"),
 }
 TITLES = {
     "DivShare": "fragments\nper round",

@@ -32,7 +32,9 @@ def describe_network_model(job: JobSpec) -> list[str]:
         return _describe_cost(job)
     if not (faults := _list_known_faults(job)):
         return []
-    advice = f"set it to {_TYPICAL_QUEUE_MS}, for example, to emulate packets (docs/results/validation.md)"
+    advice = (
+        f"set queue_ms = {_TYPICAL_QUEUE_MS}, for example, to emulate packets (docs/results/validation.md)"
+    )
     return [format_problem("network.queue_ms", None, f"without queues, {'; and '.join(faults)}", advice)]
 
 
