@@ -73,8 +73,10 @@ class FileGuard:
                     save(obj, f, *args, **kwargs)
 
                 stack.enter_context(patch.object(torch, "save", _skip_if_refused(check_and_save)))
-            for name in ("remove", "unlink", "rename", "replace", "system"):
-                stack.enter_context(patch.object(os, name, _skip_if_refused(getattr(os, name))))
+            skipped: dict[str, Callable[..., Any]] = {"remove": os.remove, "unlink": os.unlink}
+            skipped |= {"rename": os.rename, "replace": os.replace, "system": os.system}
+            for name, function in skipped.items():
+                stack.enter_context(patch.object(os, name, _skip_if_refused(function)))
             for module in (builtins, io):
                 stack.enter_context(patch.object(module, "open", partial(self._open, module.open)))
             stack.enter_context(patch.object(subprocess.Popen, "__init__", start_or_skip))
