@@ -35,6 +35,7 @@ nav:
           - guides/choosing.md
           - guides/baselines.md
           - guides/own-algorithm.md
+          - guides/fragments.md
           - guides/pytorch-functions.md
           - guides/servers.md
           - guides/compression.md

@@ -9,18 +9,21 @@ receiver checks. Otherwise, two nodes with different maps would silently corrupt
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import ClassVar, Literal, NamedTuple, TypeAlias
+from weakref import WeakValueDictionary
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from decentral import FloatArray, IntArray
 from decentral.buffers import CACHED_SIZE
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, RunFailed
 from decentral.messages import Message
 from decentral.seeding import Seeds
 
@@ -28,9 +31,8 @@ from decentral.seeding import Seeds
 class Part(NamedTuple):
     """A fragment of another node's model that was received, together with its position in the model.
 
-    ``where`` selects the parameters that ``values`` belongs to. It is normally a slice, because the parameter
-    vector is reordered so that each fragment is contiguous. If the model is split differently in each round,
-    ``where`` is an array of parameter indices instead.
+    ``where`` selects the parameters that ``values`` belongs to. It is a slice if the parameter vector is
+    reordered so that each fragment is contiguous. In the order of ``node.x``, it can be an array of indices.
     """
 
     sender: int
@@ -42,6 +44,8 @@ class Part(NamedTuple):
 MapName: TypeAlias = Literal["per_tensor", "global", "contiguous", "per_layer"]
 _MIN_PIECE_SIZE = 1024
 """Gathering fewer values at a time would cost more in calls than it saves in memory accesses."""
+_CACHED_MAPS = 8
+"""Messages of only a few rounds are in transit at a time, and each map takes 8 bytes per parameter."""
 
 
 class Fragments:
@@ -82,7 +86,7 @@ class Fragments:
     def at(self, round: int) -> Fragments:
         """Return this object, because it splits the model into the same fragments in every round.
 
-        The method exists so that callers can treat this class like ``ResampledFragments``, which splits the
+        The method exists so that callers can treat this class like ``RoundFragments``, which splits the
         model differently in each round.
         """
         del round
@@ -179,7 +183,7 @@ class Fragmenter:
             DivShare and Shatter does the same. ``global`` shuffles all parameters together and splits them
             into parts whose sizes differ by at most 1, as the Mosaic paper assumes. ``contiguous`` is like
             ``global``, but does not shuffle. ``per_layer`` assigns whole tensors in order, so that the
-            largest fragment is as small as possible.
+            largest fragment is as small as possible. It may separate the weights of a layer from its bias.
         seeds: The random streams of the job. All nodes draw the same map from the stream ``fragments``.
         follows: Keeps optimizer state in the same fragment as its parameters. For each of the last
             ``len(follows)`` tensors, it gives the index of another tensor whose split is copied.
@@ -208,9 +212,7 @@ class Fragmenter:
         return _split(self, tuple(sizes), () if round is None else (round,))
 
 
-# Messages of only a few rounds are in transit at a time, and each map takes 8 bytes per parameter in every
-# process.
-@lru_cache(maxsize=8)
+@lru_cache(maxsize=_CACHED_MAPS)
 def _split(fragmenter: Fragmenter, sizes: tuple[int, ...], counters: tuple[int, ...]) -> Fragments:
     split_sizes = sizes[: len(sizes) - len(fragmenter.follows)]
     d = sum(split_sizes)
@@ -326,42 +328,95 @@ _MAPS = {
 }
 
 
-@dataclass(frozen=True)
-class ResampledFragments:
-    """A split of the model into fragments that changes every round (algorithms.md 1.2, ``per_round``).
+_custom_maps: WeakValueDictionary[bytes, Fragments] = WeakValueDictionary()
+"""The custom maps that are in use, by a hash of their numbers. The nodes of a process share them."""
 
-    Messages carry no parameter indices, because the receiver derives the split of ``message.round`` from the
-    shared seed. Unlike ``Fragments``, this class does not reorder the model, because no order suits all
-    rounds.
 
-    Args:
-        fragmenter: Draws the split of each round, which is the same on all nodes.
-        sizes: The number of parameters of each tensor, in state-dict order.
+def build_fragments(assignment: Fragmenter | ArrayLike, sizes: Sequence[int]) -> Fragments:
+    """Return the map that a ``Fragmenter`` describes, or an array with each parameter's fragment number.
+
+    Raises:
+        RunFailed: The array is not a valid map for a model whose tensors have these ``sizes``.
+    """
+    if isinstance(assignment, Fragmenter):
+        return assignment.split(sizes)
+    numbers = np.asarray(assignment)
+    d = sum(sizes)
+    if numbers.shape != (d,):
+        raise RunFailed(
+            f"the fragment map has the shape {numbers.shape}, but node.x has {d} values; give one fragment "
+            "number for each value of node.x"
+        )
+    if numbers.dtype.kind not in "biu":
+        raise RunFailed(f"the fragment map has {numbers.dtype} values; convert them with astype(int)")
+    numbers = np.ascontiguousarray(numbers, dtype=np.int64)
+    key = hashlib.blake2b(numbers.data).digest()
+    if (fragments := _custom_maps.get(key)) is not None:
+        return fragments
+    used, counts = np.unique(numbers, return_counts=True)
+    if used[0] != 0 or used[-1] != used.size - 1:
+        raise RunFailed(
+            f"the fragment map has {used.size} different numbers from {used[0]} to {used[-1]}; number the "
+            f"fragments from 0 to {used.size - 1}, so that none is empty"
+        )
+    fragments = Fragments(np.argsort(numbers, kind="stable"), [0, *np.cumsum(counts).tolist()])
+    _custom_maps[key] = fragments
+    return fragments
+
+
+def check_sizes(parts: Sequence[Part]) -> None:
+    """Raise ``RunFailed`` unless each part has one value for each parameter of its fragment."""
+    for sender, fragment, where, values in parts:
+        size = where.stop - where.start if isinstance(where, slice) else where.size
+        if values.size != size:
+            raise RunFailed(
+                f"node.update got {values.size} values from node {sender} for fragment {fragment}, which has "
+                f"{size} parameters; send one value for each of fragments.indices({fragment}), or decode the "
+                "message first with message.with_values"
+            )
+
+
+def locate_parts(fragments: FragmentMap, received: Sequence[Message]) -> list[Part]:
+    """Return a ``Part`` for each message, with positions in the model's own order."""
+    if fragments.keeps_order:
+        return fragments.parts(received)
+    return [_locate_part(fragments.at(message.round), message) for message in received]
+
+
+def _locate_part(fragments: Fragments, message: Message) -> Part:
+    return Part(message.sender, message.fragment, fragments.indices(message.fragment), message.values)
+
+
+class RoundFragments(ABC):
+    """A split of the model into fragments that can change from round to round.
+
+    Messages carry no parameter indices, because the receiver derives the split from ``message.round``. Unlike
+    ``Fragments``, this class does not reorder the model, because no order suits all rounds.
     """
 
-    fragmenter: Fragmenter
-    sizes: tuple[int, ...]
     keeps_order: ClassVar[bool] = True
 
+    @abstractmethod
     def at(self, round: int) -> Fragments:
         """Return the assignment of parameters to fragments that applies in the given round."""
-        return self.fragmenter.split(self.sizes, round)
 
     def parts(self, received: Sequence[Message]) -> list[Part]:
         """Return the sender, fragment number, parameter indices and values of each message, as a ``Part``.
 
-        ``received`` must be sorted by sender. Each round splits the model differently, so two messages from
-        one sender can contain the same parameter. Only the value from the later round is then kept, as in
-        DivShare.
+        ``received`` must be sorted by sender. Two messages from one sender and different rounds can contain
+        the same parameter. Only the value from the later round is then kept, as in DivShare.
         """
         parts = []
-        for sender, messages in groupby(received, key=attrgetter("sender")):
-            taken = np.zeros(sum(self.sizes), dtype=bool)
-            for message in sorted(messages, key=attrgetter("round"), reverse=True):
-                where = self.at(message.round).indices(message.fragment)
-                new = ~taken[where]
-                taken[where] = True
-                parts.append(Part(sender, message.fragment, where[new], message.values[new]))
+        for _, messages in groupby(received, key=attrgetter("sender")):
+            newest_first = sorted(messages, key=attrgetter("round"), reverse=True)
+            latest_rounds = np.zeros(self.at(newest_first[0].round).d, dtype=np.int64)
+            for message in newest_first:
+                part = _locate_part(self.at(message.round), message)
+                check_sizes([part])
+                is_latest = latest_rounds[part.where] <= message.round
+                where = np.asarray(part.where)[is_latest]
+                latest_rounds[where] = message.round
+                parts.append(part._replace(where=where, values=part.values[is_latest]))
         return parts
 
     def gather(self, x: FloatArray, out: FloatArray | None = None) -> FloatArray:
@@ -378,3 +433,34 @@ class ResampledFragments:
         ``Fragments.scatter`` also restores the original parameter order. This class never changes that order.
         """
         x[:] = ordered
+
+
+@dataclass(frozen=True)
+class ResampledFragments(RoundFragments):
+    """A random split that is drawn anew in every round (algorithms.md 1.2, ``per_round``).
+
+    Args:
+        fragmenter: Draws the split of each round, which is the same on all nodes.
+        sizes: The number of parameters of each tensor, in state-dict order.
+    """
+
+    fragmenter: Fragmenter
+    sizes: tuple[int, ...]
+
+    def at(self, round: int) -> Fragments:
+        """Return the assignment of parameters to fragments that applies in the given round."""
+        return self.fragmenter.split(self.sizes, round)
+
+
+class ScheduledFragments(RoundFragments):
+    """The split that an algorithm's function ``schedule(round)`` gives, in a form for ``build_fragments``."""
+
+    def __init__(self, schedule: Callable[[int], Fragmenter | ArrayLike], sizes: Sequence[int]) -> None:
+        self._build = lru_cache(_CACHED_MAPS)(lambda round_: build_fragments(schedule(round_), sizes))
+
+    def at(self, round: int) -> Fragments:
+        """Return the assignment of parameters to fragments that applies in the given round."""
+        return self._build(round)
+
+
+FragmentMap: TypeAlias = Fragments | RoundFragments

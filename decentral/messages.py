@@ -95,6 +95,7 @@ _KINDS = {int(kind): kind for kind in Kind}
 
 NEVER_SENT = -1
 """The ``time_ns`` of a placeholder message, which stands in for a node that has not sent anything yet."""
+DECLARE_MEASURING = "the algorithm's class has the line measures_links: ClassVar[bool] = True"
 
 
 class Message(NamedTuple):
@@ -118,6 +119,7 @@ class Message(NamedTuple):
             message size, so it is not transmitted.
         label: tells the receiver how to handle the message, in jobs that use the real network. It holds the
             fields ``role`` and ``tag`` of the message's ``MessageInfo``.
+        stamp_ns: the value of ``arrived_ns``, or None. The receiver sets it.
     """
 
     sender: int
@@ -131,6 +133,21 @@ class Message(NamedTuple):
     age: int = 0
     control_words: int = 0
     label: tuple[int, ...] = ()
+    stamp_ns: int | None = None
+
+    @property
+    def arrived_ns(self) -> int:
+        """The time at which the message arrived. The algorithm must declare ``measures_links``.
+
+        ``arrived_ns - time_ns`` is the time in the send queue and in the network.
+        """
+        if self.stamp_ns is None:
+            raise RunFailed(f"only a received message has arrived_ns, and only if {DECLARE_MEASURING}")
+        return self.stamp_ns
+
+    def with_values(self, values: ArrayLike) -> Message:
+        """Return this message with other values, such as its decompressed values for ``node.update``."""
+        return self._replace(values=np.asarray(values))
 
     def numbered(self, sequence: int) -> Message:
         """Return a copy of this message with the sequence number ``sequence``.
@@ -468,17 +485,19 @@ Batch: TypeAlias = tuple[int, Sequence[Message]]
 
 
 def group_into_batches(
-    outgoing: Iterable[tuple[int, Message]], batch_bytes: int
+    outgoing: Iterable[tuple[int, Message]], batch_bytes: int, *, keeps_times: bool = False
 ) -> list[tuple[int, list[Message]]]:
     """Group (destination, message) pairs into batches, in the order of their first appearance.
 
     Messages travel in one batch if they have the same destination and the same ``round``, ``kind`` and
     ``age`` fields. A batch has at most ``batch_bytes`` of payload, because receivers limit its size. A single
-    message that is larger forms a batch of its own.
+    message that is larger forms a batch of its own. A batch has the ``time_ns`` of its first message, so
+    ``keeps_times`` also separates messages with different times.
     """
-    batches: defaultdict[tuple[int, int, int, int], list[Message]] = defaultdict(list)
+    batches: defaultdict[tuple[int, ...], list[Message]] = defaultdict(list)
     for destination, message in outgoing:
-        batches[destination, message.round, message.kind, message.age].append(message)
+        time_ns = message.time_ns if keeps_times else 0
+        batches[destination, message.round, message.kind, message.age, time_ns].append(message)
     return [
         (key[0], piece)
         for key, batch in batches.items()
@@ -557,6 +576,18 @@ class Totals(NamedTuple):
     sent_bytes: int
     dropped: int
     dropped_bytes: int
+
+
+class Measurements(NamedTuple):
+    """What has happened on a node's links since the timekeeper last advanced the node's time.
+
+    Attributes:
+        ages_ns: for each message that has arrived, how long ago it arrived.
+        totals: the new totals of each peer for which a message was sent or dropped.
+    """
+
+    ages_ns: list[int]
+    totals: list[tuple[int, Totals]]
 
 
 class MessageInfo(NamedTuple):

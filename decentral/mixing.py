@@ -1,7 +1,7 @@
 """Functions that aggregate received models into a node's own model.
 
 A mixer is a plain function ``mix(x, received)`` that returns the new model. ``x`` is the node's model,
-reordered so that each fragment is contiguous (see ``decentral.fragments``). The mixer may overwrite ``x``.
+by default reordered so that each fragment is contiguous (see ``Node.update``). The mixer may overwrite ``x``.
 ``received`` is sorted by (sender, fragment), so floating-point sums do not depend on the order of arrival.
 
 ``pair_average`` is not a mixer. A node uses it when another node asks to average (see ``Node.serve``).
@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 
 from decentral import FloatArray, IntArray
 from decentral.buffers import choose_block_size
+from decentral.errors import RunFailed
 from decentral.fragments import Fragmenter, Part
 
 # Fragmenter and Part are defined in decentral.fragments, but custom algorithms import them from here.
@@ -110,18 +111,32 @@ def make_aggregating_mixer(aggregator: Aggregator, min_models: int = 1, *, own: 
 def _aggregate_fragments(
     aggregator: Aggregator, min_models: int, own: bool, x: FloatArray, received: Sequence[Part]
 ) -> FloatArray:
+    _check_common_map(len(x), received)
     for _, group in groupby(sorted(received, key=_fragment_of), key=_fragment_of):
         parts = list(group)
         if own + len(parts) < min_models:
             continue
         where = parts[0].where
-        if not isinstance(where, slice):
-            raise TypeError("robust aggregation does not support a fragment map that changes every round")
         x[where] = aggregator(np.stack([x[where]] * own + [part.values for part in parts]))
     return x
 
 
 _fragment_of = attrgetter("fragment")
+
+
+def _check_common_map(d: int, received: Sequence[Part]) -> None:
+    """Raise ``RunFailed`` unless fragments with the same number are equal, and the others are disjoint."""
+    if all(isinstance(part.where, slice) for part in received):
+        return
+    numbers = np.full(d, -1)
+    for part in received:
+        numbers[part.where] = part.fragment
+    indices = np.arange(d)
+    if not all(np.array_equal(indices[numbers == part.fragment], indices[part.where]) for part in received):
+        raise RunFailed(
+            "a robust aggregation rule got fragments of different maps; keep the map constant, or pass only "
+            "the messages of one round to node.update"
+        )
 
 
 def weighted(weights: Mapping[int, float]) -> Mixer:
@@ -157,10 +172,19 @@ def _add_weighted(weights: Sequence[float], x: FloatArray, received: Sequence[Pa
     return x
 
 
+_ELEMENTWISE = (average, adopt, _mix_weighted, _mix_per_fragment)
+
+
+def is_built_in(mix: Mixer) -> bool:
+    """Return whether ``mix`` is a rule of this module whose result does not depend on the model's order."""
+    function = mix.func if isinstance(mix, partial) else mix
+    return function in _ELEMENTWISE or function is _aggregate_fragments
+
+
 def is_elementwise(mix: Mixer, received: Sequence[Part]) -> bool:
     """Return whether ``mix(x, received)`` is known to update each parameter in place, and on its own."""
     function = mix.func if isinstance(mix, partial) else mix
-    if function not in (average, adopt, _mix_weighted, _mix_per_fragment):
+    if function not in _ELEMENTWISE:
         return False
     return all(
         type(where) is slice and values.shape == (where.stop - where.start,)

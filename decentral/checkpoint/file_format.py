@@ -31,7 +31,7 @@ from decentral import AnyArray
 from decentral.clock.timekeeper import LogicalProcess
 from decentral.errors import CheckpointError
 from decentral.files.atomic_write import write_atomically
-from decentral.messages import Kind, Message, MessageInfo, Role, Served, Totals, raw_bytes
+from decentral.messages import Kind, Measurements, Message, MessageInfo, Role, Served, Totals, raw_bytes
 from decentral.network.bandwidth_sharing import Flow
 from decentral.network.congestion import Congestion
 from decentral.network.links import Arrival, Transfer
@@ -61,7 +61,7 @@ _CLASSES: dict[str, Any] = {
     cls.__name__: cls
     for cls in (
         *(tuple, set, deque, *_ENUMS, *_SLOTTED_CLASSES),
-        *(AdvanceGrant, AdvanceRequest, Arrival, Enqueue, Leave, Message, MessageInfo),
+        *(AdvanceGrant, AdvanceRequest, Arrival, Enqueue, Leave, Measurements, Message, MessageInfo),
         *(ScoreReport, Served, Stop, TargetReached, Totals, Transfer, TransferUpdate),
     )
 }

@@ -304,7 +304,7 @@ class InlineClient(Stateful):
 
         No headers are sent, but their size is counted as if the receivers were in other processes.
         """
-        for destination, messages in group_into_batches(outgoing, self._batch_bytes):
+        for destination, messages in group_into_batches(outgoing, self._batch_bytes, keeps_times=True):
             self.meta_bytes += header_bytes(self._batches.next(destination), messages)
             if self._stages_payloads and messages[0].kind in _STAGED_KINDS:
                 for message in messages:

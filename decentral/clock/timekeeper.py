@@ -501,6 +501,8 @@ class Timekeeper(Stateful):
         if role == _REQUEST or node.left:
             return
         node.arrived.append((sender, sequence))
+        if self._links.meter is not None:
+            self._links.meter.note_arrival(node_id, at_ns)
         if role in _REPLACEABLE_ROLES:
             tag = ANY_TAG
             receive_buffer = node.receive_buffer
@@ -565,7 +567,10 @@ class Timekeeper(Stateful):
             node.receive_buffer.clear()
         served, started = self._take_updates(node_id)
         totals = self._links.totals(node_id)
-        self._messages.append(AdvanceGrant(node_id, at_ns, complete, arrived, served, started, totals))
+        measured = None if self._links.meter is None else self._links.meter.take(node_id, at_ns)
+        self._messages.append(
+            AdvanceGrant(node_id, at_ns, complete, arrived, served, started, totals, measured)
+        )
         self._needed.update([request.requester for request in served])
         self._needed.update(
             [sender for sender, sequence in arrived if sequence < 0 or not self.payloads_staged]

@@ -407,8 +407,8 @@ class Timeline:
         self._result = self._shaped.result()
         self._schedules: dict[int, ComputeSchedule | None] = {}
 
-    def with_server(self, server: Server) -> Timeline:
-        """Return a copy of this timeline whose network has ``server`` as an additional, last member."""
+    def with_server(self, server: Server | None) -> Timeline:
+        """Return a copy of this timeline whose network has ``server``, if any, as its last member."""
         return Timeline(*self._arguments, contacts=self.contacts, radio=self._radio, server=server)
 
     def compute_schedule(self, node: int) -> ComputeSchedule | None:

@@ -366,6 +366,8 @@ class Communicator(Stateful):
 
     It is ``INFINITE_NS`` if the job stops because its asynchronous server has finished.
     """
+    peer_totals: dict[int, Totals] | None = None
+    """The traffic to each peer. Assign a dictionary if the node measures its links."""
 
     def __init__(
         self,
@@ -475,8 +477,8 @@ class Communicator(Stateful):
         """Run ``work``, such as local training, and advance the node's time by ``duration_ns``.
 
         The node normally contacts the timekeeper, which advances emulated time. The node skips this contact
-        if it has already announced that it sends nothing in this period, and its algorithm answers no
-        requests.
+        if it has already announced that it sends nothing in this period, and its algorithm neither answers
+        requests nor measures its links.
 
         Args:
             work: The computation. Its argument is a callback that it should call between local steps, so that
@@ -503,7 +505,7 @@ class Communicator(Stateful):
         result = work(None if self._eager and self._server is None else self._poll)
         self.flush_log()
         self._now_ns = end_ns
-        if exceeds_bound or self._server is not None:
+        if exceeds_bound or self._server is not None or self.peer_totals is not None:
             if not exceeds_bound:
                 self._request_advance(wake_ns=end_ns, tag=COMPUTING)
             return result, self._wait_for_grant(lambda: "the end of its local training", patient=patient)
@@ -707,6 +709,12 @@ class Communicator(Stateful):
         if self._flush[0] <= grant.at_ns:
             self._send_buffer.drop_flushed(before=self._flush[1])
         payloads = [self._wait_for_payload(sender, sequence) for sender, sequence in grant.arrived]
+        if grant.measured is not None and self.peer_totals is not None:
+            self.peer_totals.update(grant.measured.totals)
+            payloads = [
+                payload and payload._replace(stamp_ns=grant.at_ns - age_ns)
+                for payload, age_ns in zip(payloads, grant.measured.ages_ns, strict=True)
+            ]
         return [payload for payload in payloads if payload is not None]
 
     def _poll(self, until: int | None = None) -> None:

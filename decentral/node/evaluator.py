@@ -8,7 +8,7 @@ from math import ceil
 from typing import TYPE_CHECKING
 
 from decentral import FloatArray
-from decentral.fragments import Fragments, ResampledFragments
+from decentral.fragments import FragmentMap
 from decentral.messages import Message
 from decentral.node.communicator import Communicator
 from decentral.node.live_model import LiveModel
@@ -174,9 +174,7 @@ class Evaluator:
         if self.next_point_ns < self._schedule.limit_ns:
             self.evaluate_before(self.next_point_ns + 1)
 
-    def attack_privacy(
-        self, received: Sequence[Message], fragments: Fragments | ResampledFragments, at_ns: int
-    ) -> None:
+    def attack_privacy(self, received: Sequence[Message], fragments: FragmentMap, at_ns: int) -> None:
         """Run the job's privacy attacks, if any, on the ``received`` messages.
 
         The node's clock is paused meanwhile, so that the attacks do not delay the node.

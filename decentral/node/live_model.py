@@ -9,9 +9,16 @@ import numpy as np
 
 from decentral import FloatArray
 from decentral.buffers import Allocator, allocate_vector, copy_vector, get_pool, have_equal_bits
-from decentral.fragments import Fragments, ResampledFragments, whole_model
+from decentral.fragments import (
+    FragmentMap,
+    Fragments,
+    Part,
+    check_sizes,
+    locate_parts,
+    whole_model,
+)
 from decentral.messages import Message
-from decentral.mixing import Mixer, is_elementwise, mix_in_blocks
+from decentral.mixing import Mixer, is_built_in, is_elementwise, mix_in_blocks
 from decentral.node.model_choice import ChoiceRules, ModelChoice
 from decentral.node.running_statistics import RunningStatistics
 from decentral.training.interfaces import Learner, Shapes
@@ -63,14 +70,14 @@ class LiveModel:
         self.statistics = RunningStatistics(statistics)
         self.whole: FloatArray = learner.x
         self.x: FloatArray = learner.x[:d]
-        self.fragment_map: Fragments | ResampledFragments = whole_model(d)
+        self.fragment_map: FragmentMap = whole_model(d)
         self.choice = ModelChoice(self.whole, d, rules, self.clear_cache)
         self._before: FloatArray | None = None  # The values of whole at the start of the round.
         self._node = node
         self._live: FloatArray | None = None  # During training, the copy on which requests act.
         self._start: FloatArray | None = None  # The model before training, saved at the first request.
         # The cached model in fragment order, with its map.
-        self._snapshot: tuple[Fragments | ResampledFragments, FloatArray] | None = None
+        self._snapshot: tuple[FragmentMap, FloatArray] | None = None
         self._messages: dict[int, Message] = {}  # The cached messages, by fragment.
 
     @property
@@ -124,13 +131,15 @@ class LiveModel:
         self.clear_cache()
 
     def aggregate(
-        self, mix: Mixer, received: Sequence[Message], fragments: Fragments | ResampledFragments
+        self, mix: Mixer, received: Sequence[Message], fragments: FragmentMap, *, model_order: bool = False
     ) -> None:
-        """Set ``x = mix(x, received)``. The caller must then tell ``choice``."""
-        parts = fragments.parts(received)
+        """Set ``x = mix(x, received)``, as ``Node.update`` does. The caller must then tell ``choice``."""
         before = self.statistics.copy(self.x)
-        if not is_elementwise(mix, parts):
-            fragments.scatter(mix(copy_vector(self.in_fragment_order(fragments)), parts), self.x)
+        parts = fragments.parts(received)
+        if model_order and not is_built_in(mix):
+            self.x[:] = _call_mixer(mix, self.x, locate_parts(fragments, received))
+        elif not is_elementwise(mix, parts):
+            fragments.scatter(_call_mixer(mix, self.in_fragment_order(fragments), parts), self.x)
         elif fragments.keeps_order and not any(np.may_share_memory(part.values, self.x) for part in parts):
             mix_in_blocks(mix, self.x, parts, out=self.x)
         else:
@@ -193,7 +202,7 @@ class LiveModel:
         self._snapshot = None
         self._messages.clear()
 
-    def in_fragment_order(self, fragments: Fragments | ResampledFragments) -> FloatArray:
+    def in_fragment_order(self, fragments: FragmentMap) -> FloatArray:
         """Return a read-only copy of the model, reordered so that each fragment is a contiguous slice.
 
         The copy is cached until the model changes.
@@ -227,3 +236,15 @@ class LiveModel:
                 cached = cached.copied(writable=False)
             self._messages[k] = cached
         return cached
+
+
+def _call_mixer(mix: Mixer, x: FloatArray, parts: Sequence[Part]) -> FloatArray:
+    """Return the result of ``mix`` for a copy of ``x``. Only a custom mixer may get values of any size."""
+    if is_built_in(mix):
+        check_sizes(parts)
+    try:
+        return mix(copy_vector(x), parts)
+    except ValueError as error:
+        if "broadcast" in str(error):
+            check_sizes(parts)
+        raise

@@ -13,6 +13,7 @@ from decentral.node.byzantine import EavesdroppingCommunicator
 from decentral.node.communicator import Communicator
 from decentral.node.evaluator import Evaluator
 from decentral.node.final_average import FinalAverager
+from decentral.node.link_view import LinkView
 from decentral.node.live_model import LiveModel
 from decentral.node.local_steps import LocalSteps
 from decentral.node.rejoin import Rejoiner
@@ -50,6 +51,7 @@ _SAVED_IF_SET = {
     "_idle_rounds": ("model.choice.idle_rounds", 0),
     "_received_bytes": ("round_log.received_bytes", 0),
     "_repaired_variances": ("model.statistics.was_repaired", False),
+    "_read_links": ("links.was_read", False),
     "_read_statistics": ("model.statistics.is_read_by_server", False),
     # A resumed node must repeat its requests to the timekeeper exactly, so it keeps the checkpoint's rule.
     "_sends_any_time": ("sends_any_time", False),
@@ -81,6 +83,7 @@ class NodeState:
     timer: SendTimer
     rejoiner: Rejoiner
     final_averager: FinalAverager
+    links: LinkView
     sends_any_time: bool
     kept: SimpleNamespace = field(default_factory=SimpleNamespace)
     kept_defaults: Mapping[str, Any] = field(default_factory=dict)

@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeAlias
 
 from decentral.codec import Codec
 from decentral.errors import WireError
-from decentral.messages import ANY_TAG, Fate, MessageInfo, Outcome, QueueRule, Served, Totals
+from decentral.messages import ANY_TAG, Fate, Measurements, MessageInfo, Outcome, QueueRule, Served, Totals
 
 COMPUTING = 1 << 62
 """The tag of an ``AdvanceRequest`` that only announces training.
@@ -95,6 +95,7 @@ class AdvanceGrant(NamedTuple):
         started: The sequence numbers of the node's messages whose emulated transfers have started. The node
             must now send their payloads.
         totals: The messages and bytes that the node has sent and dropped so far.
+        measured: The details for an algorithm with ``measures_links``, and otherwise None.
     """
 
     node: int
@@ -104,6 +105,7 @@ class AdvanceGrant(NamedTuple):
     served: list[Served]
     started: list[int]
     totals: Totals
+    measured: Measurements | None = None
 
 
 class TransferUpdate(NamedTuple):

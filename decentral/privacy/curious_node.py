@@ -8,7 +8,7 @@ from typing import TypeAlias
 import numpy as np
 
 from decentral import FloatArray
-from decentral.fragments import Fragments, ResampledFragments
+from decentral.fragments import FragmentMap
 from decentral.messages import MAP_HASH_BYTES, NEVER_SENT, Kind, Message
 from decentral.seeding import Seeds
 
@@ -54,7 +54,7 @@ class CuriousNode:
         self,
         t: int,
         received: Sequence[Message],
-        fragments: Fragments | ResampledFragments,
+        fragments: FragmentMap,
         own_model: FloatArray,
         at_ns: int,
     ) -> None:

@@ -13,10 +13,10 @@ from functools import cached_property, wraps
 from typing import ClassVar, Concatenate, ParamSpec, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from decentral import IntArray
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, RunFailed
 from decentral.seeding import Seeds
 from decentral.topology.smallest_keys import find_smallest_keys
 
@@ -567,20 +567,31 @@ def _complement(neighbors: Neighbors) -> Neighbors:
 # The recipients in asynchronous algorithms. Each node draws its own, and no other node needs to know them.
 
 
-def draw_recipients(rng: np.random.Generator, peers: IntArray, *, fragments: int, count: int) -> IntArray:
-    """Draw ``count`` distinct recipients for each fragment, uniformly (DivShare Algorithm 2).
+def draw_recipients(
+    rng: np.random.Generator, peers: IntArray, *, fragments: int, count: int, weights: ArrayLike | None = None
+) -> IntArray:
+    """Draw ``count`` distinct recipients for each fragment (DivShare Algorithm 2).
 
     Args:
         rng: the random generator for this node and round.
         peers: the IDs of the possible recipients.
         fragments: F, the number of fragments.
         count: J, the number of recipients per fragment, from 1 to the number of peers.
+        weights: a weight for each of ``peers``, to which its probability in each draw is proportional. Peers
+            with the weight 0 are drawn last. Equal weights give the same result as None.
 
     Returns:
         The node IDs, with shape (F, J). The rows are independent.
     """
-    # The indices of the J smallest of independent uniform keys form a uniform subset.
-    return peers[find_smallest_keys(rng, fragments, peers.size, count)]
+    if weights is None:  # The indices of the J smallest of independent uniform keys form a uniform subset.
+        return peers[find_smallest_keys(rng, fragments, peers.size, count)]
+    rates = np.asarray(weights, dtype=np.float64)
+    if rates.shape != peers.shape or not (rates >= 0).all():
+        raise RunFailed(f"draw_recipients needs {peers.size} weights that are 0 or more, but got {rates}")
+    uniform = rng.random((fragments, peers.size))
+    with np.errstate(divide="ignore"):  # The smallest exponential key wins with a probability of its rate.
+        keys = -np.log1p(-uniform) / rates
+    return peers[np.sort(np.lexsort((uniform, keys))[:, :count])]
 
 
 def check_undirected(topology: Topology, algorithm: str, *, static: bool = False) -> None:

@@ -28,6 +28,7 @@ from decentral.clock.real_network_links import LocalLinks, NodeTimekeeper
 from decentral.clock.wall_clock import WallClock
 from decentral.errors import StalledError
 from decentral.messages import MAP_HASH_BYTES, Kind, Message, MessageInfo
+from decentral.network.meter import LinkMeter
 from decentral.network.model import NetworkModel
 from decentral.node.communicator import Incoming, Outgoing
 from decentral.node.timekeeper_protocol import (
@@ -63,6 +64,7 @@ class RealNetworkClient(ZmqClient):
         traced_ns: transfers that start before this time are recorded.
         limits: the job's time limits, as keyword arguments for ``NodeTimekeeper``.
         count_bytes: returns the size in bytes with which a message is counted.
+        measures_links: whether the node's algorithm measures its links.
         options: the arguments of ``ZmqClient``.
     """
 
@@ -74,12 +76,14 @@ class RealNetworkClient(ZmqClient):
         traced_ns: int,
         limits: dict[str, int],
         count_bytes: Callable[[Message], int] = attrgetter("nbytes"),
+        measures_links: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(**options)
         self._host = host
         self._clock = WallClock()
         self._links = LocalLinks(network, self._node, self._send, traced_ns, count_bytes)
+        self._links.meter = LinkMeter() if measures_links else None
         self._waits_for_receipts = network.legacy_sending
         self._transport.separates_receipts = network.legacy_sending
         self._progress = SendProgress(self._poller, self._transport.get_remote_address)

@@ -10,7 +10,7 @@ Deviations from that code:
 * Distillation runs in evaluation mode, so it uses no dropout and leaves running statistics unchanged.
 * All nodes visit the public samples in the same random order.
 * The public samples belong to no node, and by default all nodes start with the same model.
-* All nodes have the same architecture, which CMFD does not require.
+* All nodes have the same architecture, which CMFD does not require (see ``two_architectures``).
 """
 
 from dataclasses import dataclass

@@ -42,6 +42,7 @@ class AlgorithmTraits:
         only_reads_messages: whether the algorithm never writes to a message, and so needs no copies. All
             built-in algorithms only read. A subclass does not inherit this trait, because it adds code.
         uses_torch: whether the algorithm passes PyTorch functions to ``node.compute`` or ``node.train``.
+        measures_links: whether the algorithm reads ``Message.arrived_ns`` or ``node.traffic_to``.
         overshoots: whether the algorithm steps beyond the average of the models, as with outer momentum.
         overlaps_exchanges: whether a node averages with several partners at once and adds up the changes.
         sparsifies: whether the algorithm chooses single values to send, instead of whole fragments.
@@ -72,6 +73,7 @@ class AlgorithmTraits:
     kept_models: int = 0
     only_reads_messages: bool = False
     uses_torch: bool = False
+    measures_links: bool = False
 
     overshoots: bool = False
     overlaps_exchanges: bool = False

@@ -187,6 +187,10 @@ class WorldSpec:
     """Whether the algorithm runs custom PyTorch functions."""
     public_samples: int = 0
     """The number of samples that all nodes can use."""
+    measures_links: bool = False
+    """Whether the nodes learn when messages arrive, and what they have sent to each peer."""
+    configured: tuple[NetworkModel, Timeline | None] | None = None
+    """The experiment's network and timeline, if a trial has replaced them."""
 
     @property
     def has_asynchronous_server(self) -> bool:

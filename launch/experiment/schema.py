@@ -230,8 +230,8 @@ class FragmentSettings(Settings):
             message. With 1, nodes send whole models.
         map: how parameters are assigned to fragments. `per_tensor` spreads the parameters of each tensor over
             the fragments at random. `global` spreads the parameters of the whole model at random, regardless
-            of tensors. `contiguous` keeps adjacent parameters together. `per_layer` keeps whole layers
-            together.
+            of tensors. `contiguous` keeps adjacent parameters together. `per_layer` keeps whole tensors
+            together, but may separate the weights of a layer from its bias.
     """
 
     count: Annotated[int, Field(ge=1, examples=[16])] = 1

@@ -139,6 +139,12 @@ def _find_faults(watch: TrialWatch, first: Prediction, long: JobSpec) -> Iterato
     if watch.nan_origin is not None:
         problem, advice = _describe_nan(watch)
         yield f"in a trial run, {problem}", advice
+    if watch.reordered_mixer is not None:
+        yield (
+            f"the aggregation function of node.update ({watch.reordered_mixer}) gets the model in a shuffled "
+            "order, in which positions from node.x or node.tensor_slices mean other parameters",
+            "pass model_order=True to node.update, or model_order=False if the order does not matter",
+        )
     if copied := sorted(watch.copied_modules):
         yield (
             f"the loss of node.train computes gradients for {join_with_and(copied)}, but it gets only a "

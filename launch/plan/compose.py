@@ -209,6 +209,7 @@ def _compose_job(arm: Arm, seed: int, cache: SharedCache | None) -> JobSpec:
         centralized=centralized,
         evaluates_server=traits.evaluates_server,
         uses_torch=traits.uses_torch,
+        measures_links=traits.measures_links,
         public_samples=arm.data.public_samples,
     )
     if isinstance(arm.train.local_steps, tuple):  # The plan and the privacy bound need each node's time.

@@ -24,7 +24,7 @@ from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.worker.inline_job import InlineJob
 from decentral.launch.worker.workload import Participant, build_participant, load_workload
-from decentral.network.presets import Ideal
+from decentral.network.presets import Ideal, Star
 from decentral.tasks.synthetic import Untrained
 from decentral.training.interfaces import size_of
 
@@ -242,9 +242,11 @@ def make_trial_job(job: JobSpec, max_rounds: int, *, drift: float = 0.0) -> JobS
     one_second_rounds = ComputeModel(nominal_ns=NS_PER_S, factors=np.ones(n), jitter=0.0, seeds=seeds)
     compute = job.world.compute if job.world.compute.nominal_ns else one_second_rounds
     model = model._replace(metric=task.metric, follows=())
-    network = Ideal().build(n, seeds)
+    # An algorithm that measures its links may divide by a delay, which would be 0 on the ideal network.
+    network = (Star() if job.world.measures_links else Ideal()).build(n, seeds)
     world = replace(trial.world, outline=model, network=network, timeline=None, compute=compute, privacy=None)
     world = replace(world, stop_target=None)  # The target does not apply to random vectors.
+    world = replace(world, configured=job.world.configured or (job.world.network, job.world.timeline))
     training = replace(
         trial.training, task=task, poisoned=frozenset(), poisoning=None, privacy=None, measured=False
     )

@@ -345,6 +345,7 @@ class WorkerProcess:
                 traced_ns=traced_ns,
                 limits=limits,
                 count_bytes=self.workload.payload_bytes,
+                measures_links=self.workload.world.measures_links,
             )
         is_emulated = self.workload.run.clock == "virtual"
         # The observer ends with the evaluated nodes, so time must never pause for the models of other nodes.
@@ -357,6 +358,7 @@ class WorkerProcess:
             batch_bytes=batch_bytes,
             timeout_s=self.workload.run.liveness_timeout_s,
             reports_backlog=reports_backlog,
+            keeps_times=is_emulated or self.workload.world.measures_links,
             **({"idle_s": self.progress_table.idle_s} if is_emulated else {}),
         )
         return transport, client

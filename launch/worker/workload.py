@@ -43,7 +43,9 @@ from decentral.launch.worker.server import ModelWithoutData, ServerListener, Sil
 from decentral.membership import list_change_points_ns
 from decentral.messages import Message
 from decentral.network.bandwidth_sharing import preload_machine_code
+from decentral.network.configured_links import ConfiguredLinks, Link
 from decentral.network.links import Links
+from decentral.network.meter import LinkMeter
 from decentral.network.network_log import describe_network, write_network_log
 from decentral.network.timeline import ChangingLinks
 from decentral.node.availability import Availability
@@ -94,6 +96,15 @@ class Workload:
     def copied_modules(self) -> set[str]:
         """In an untrained job, the arguments of ``node.train`` whose gradients have gone to a copy."""
         return set()
+
+    @cached_property
+    def _configured_links(self) -> ConfiguredLinks:
+        network, timeline = self.world.configured or (self.world.network, self.world.timeline)
+        return ConfiguredLinks(network, timeline, self.world.server)
+
+    def find_link(self, node: int, peer: int, at_ns: int) -> Link:
+        """Return the configured link from ``node`` to ``peer`` at the time ``at_ns``."""
+        return self._configured_links.find(node, peer, at_ns)
 
     def is_server(self, number: int) -> bool:
         """Return whether the participant ``number`` is the job's server, and not a node."""
@@ -335,6 +346,8 @@ def build_participant(
         limit_ns=workload.limit_ns,
         payload_bytes=workload.payload_bytes,
     )
+    if world.measures_links:
+        communicator.peer_totals = {}
     sender = communicator if honest else _wrap_for_attack(world, communicator, is_custom)
     evaluation = None
     if is_server != world.evaluates_server:
@@ -417,6 +430,7 @@ def build_participant(
         legacy_models=run.legacy_models,
         has_adversaries=bool(world.adversaries),
         state_tensors=len(world.outline.follows),
+        find_link=workload.find_link,
     )
     if timeline is not None and timeline.rejoins_with_neighbor_model:
         new_node.hand_over()
@@ -534,6 +548,8 @@ class Emulation:
         if is_real_time:
             preload_machine_code(network)
         self._links = Links(network, traced_ns) if timeline is None else ChangingLinks(timeline, traced_ns)
+        if world.measures_links:
+            self._links.meter = LinkMeter()
         watch = None
         if world.stop_target is not None:
             memberships = world.find_memberships()

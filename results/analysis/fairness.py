@@ -11,6 +11,8 @@ from decentral.results.reading.code_versions import describe_code_edits
 from decentral.results.reading.run_data import Run
 from decentral.results.reading.scenarios import describe_unequal_grids
 
+_MAX_NAMED_ARMS = 4
+
 
 def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
     """Return the sentences that say why the comparison may be unfair. They belong beside every ranking.
@@ -20,6 +22,7 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
     sweep_run = find_tuning_run(run) or find_sweep_run(run)
     warnings = [*run.warnings, *describe_code_edits(run.manifest), *describe_unequal_conditions(run)]
     warnings += _describe_legacy_sending(run, for_paper=for_paper)
+    warnings += _describe_link_knowledge(run)
     if sweep_run is None:
         return warnings
     if sweep_run is not run:
@@ -29,6 +32,17 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
         edges = ["Some of the best hyperparameters are at the edge of their grid"]
     grids = [f"{line}." for line in (*describe_unequal_grids(sweep_run.resolved), *edges)]
     return warnings + grids
+
+
+def _describe_link_knowledge(run: Run) -> list[str]:
+    """Return a sentence if an algorithm has read its configured links."""
+    arms = dict.fromkeys(f'"{job.arm}"' for job in run.jobs if job.read_links)
+    if not arms:
+        return []
+    names = (
+        join_with_and([*arms]) if len(arms) <= _MAX_NAMED_ARMS else f"{len(arms)} arms, such as {min(arms)},"
+    )
+    return [f"{names} used node.link to read the configured network. Real nodes lack this knowledge."]
 
 
 def _describe_legacy_sending(run: Run, *, for_paper: bool) -> list[str]:

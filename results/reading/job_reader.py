@@ -72,7 +72,8 @@ class JobReader:
         for node in adversaries & rounds.keys():
             rounds[node] = [{**event, "train_loss": None} for event in rounds[node]]
         server_ends = []
-        for log in map(self._read, job_folder.glob("server.jsonl")):
+        server_logs = [*map(self._read, job_folder.glob("server.jsonl"))]
+        for log in server_logs:
             if log.header.get("evaluated"):
                 job = replace(job, evaluates_server=True)
                 rounds = self._add_evaluated_server(job, log, rounds)
@@ -85,13 +86,7 @@ class JobReader:
                 rounds = {node: _with_central_training(events, log) for node, events in rounds.items()}
         self._add(job, "round", [event for node in rounds for event in rounds[node]])
         self._add(job, "end", list(ends.values()))
-        away = [
-            {"node": node, "from_s": left_s, "until_s": rejoined_s}
-            for node, log in logs.items()
-            if (times := log.header.get("away_s"))
-            for left_s, rejoined_s in zip_longest(times[::2], times[1::2])
-        ]
-        self._add(job, "away", away)
+        self._add(job, "away", _list_absences(logs))
         # Lost nodes are excluded from all evaluations, including those before the loss.
         surviving_logs = {node: log for node, log in logs.items() if node not in lost}
         self._add_evaluations(job, "evaluation", list(surviving_logs.values()))
@@ -125,7 +120,7 @@ class JobReader:
         ]
         if job.evaluates_server:
             last_rounds = [end["round"] for end in server_ends] or sorted(last_rounds)[-1:]
-        all_ends = [*ends.values(), *server_ends]
+        all_ends = [*ends.values(), *(end for log in server_logs for end in log.events_of("end"))]
         return replace(
             job,
             nodes=nodes,
@@ -138,6 +133,7 @@ class JobReader:
             parameters=max((log.header.get("d", 0) for log in logs.values()), default=0),
             model_bytes=max((log.header.get("model_bytes", 0) for log in logs.values()), default=0),
             rows=tuple(log.header["shard"] for log in logs.values() if log.header.get("shard")),
+            read_links=any("read_links" in end for end in all_ends),
         )
 
     def _add_due_times(self, job: Job, logs: Mapping[int, Log], limit_s: float | None) -> None:
@@ -298,3 +294,13 @@ def _with_central_training(rounds: Sequence[Event], server: Log) -> list[Event]:
 def describe_node_count(nodes: Sequence[int], total: int) -> str:
     """Return a text such as ``3 of 60 nodes (0-1, 7)``."""
     return f"{len(nodes)} of {total} nodes ({format_ranges(nodes)})"
+
+
+def _list_absences(logs: Mapping[int, Log]) -> list[dict[str, Any]]:
+    """Return an event for each period in which a node is offline."""
+    return [
+        {"node": node, "from_s": left_s, "until_s": rejoined_s}
+        for node, log in logs.items()
+        if (times := log.header.get("away_s"))
+        for left_s, rejoined_s in zip_longest(times[::2], times[1::2])
+    ]

@@ -97,6 +97,7 @@ class Job:
         evaluates_server: whether only the job's server is evaluated. The server has the number ``nodes``.
         origin: in a combined run, the job's run folder and the name of its arm there. ``folder`` is absolute.
         memberships: each evaluated node that joins late or leaves for good, with the period when it counts.
+        read_links: whether a node or the server has called ``node.link``.
     """
 
     arm: str
@@ -120,6 +121,7 @@ class Job:
     origin: tuple[Path, str] | None = None
     model_bytes: int = 0
     memberships: tuple[tuple[int, Membership], ...] = ()
+    read_links: bool = False
 
     @property
     def living(self) -> int:

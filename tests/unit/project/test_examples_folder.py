@@ -28,13 +28,14 @@ GUIDE = (ROOT / "docs/guides/own-algorithm.md").read_text(encoding="utf-8")
 RULES = (ROOT / "docs/reference/algorithm-rules.md").read_text(encoding="utf-8")
 SERVERS = (ROOT / "docs/guides/servers.md").read_text(encoding="utf-8")
 FUNCTIONS = (ROOT / "docs/guides/pytorch-functions.md").read_text(encoding="utf-8")
-PROSE = re.sub(r"```.*?```", "", GUIDE + RULES + SERVERS + FUNCTIONS, flags=re.DOTALL)
+FRAGMENTS = (ROOT / "docs/guides/fragments.md").read_text(encoding="utf-8")
+PROSE = re.sub(r"```.*?```", "", GUIDE + RULES + SERVERS + FUNCTIONS + FRAGMENTS, flags=re.DOTALL)
 API = (ROOT / "docs/reference/api.md").read_text(encoding="utf-8")
 API_ENTRIES = set(re.findall(r"^#+ `([\w.]+)`$", API, re.MULTILINE))
 IMPORTS = tomllib.loads((ROOT / "tests" / "released" / "imports.toml").read_text(encoding="utf-8"))
 ALLOWED_LIBRARIES = ("dataclasses", "functools", "itertools", "typing", "numpy", "scipy", "torch")
 MAX_LINES = 40
-LONGER_EXAMPLES = {"d_cliques": 55, "cmfd": 50, "dp_sgd": 50, "argus": 135}
+LONGER_EXAMPLES = {"d_cliques": 55, "cmfd": 50, "dp_sgd": 50, "argus": 135, "two_architectures": 45}
 """These examples also define a graph, or functions in PyTorch."""
 
 
@@ -90,7 +91,7 @@ def test_the_guide_shows_the_files_as_they_are() -> None:
 
 def test_the_guide_links_to_the_readme_which_lists_every_example() -> None:
     readme = (ROOT / "examples" / "README.md").read_text(encoding="utf-8")
-    assert len(NAMES) == 14
+    assert len(NAMES) == 16
     assert "](../../examples/README.md)" in GUIDE
     for name in NAMES:
         assert f"]({name}/{name}.py)" in readme
