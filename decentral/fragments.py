@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from itertools import groupby, pairwise
 from operator import attrgetter
-from typing import ClassVar, Literal, NamedTuple, TypeAlias
+from typing import ClassVar, Literal, NamedTuple, NoReturn, TypeAlias
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -84,11 +84,7 @@ class Fragments:
         return len(self._slices)
 
     def at(self, round: int) -> Fragments:
-        """Return this object, because it splits the model into the same fragments in every round.
-
-        The method exists so that callers can treat this class like ``RoundFragments``, which splits the
-        model differently in each round.
-        """
+        """Return the map of the given round. Only a map from a function differs between rounds."""
         del round
         return self
 
@@ -344,8 +340,8 @@ def build_fragments(assignment: Fragmenter | ArrayLike, sizes: Sequence[int]) ->
     d = sum(sizes)
     if numbers.shape != (d,):
         raise RunFailed(
-            f"the fragment map has the shape {numbers.shape}, but node.x has {d} values; give one fragment "
-            "number for each value of node.x"
+            f"the fragment map has the shape {numbers.shape}, but node.x has {d} values; give a Fragmenter, "
+            "or one fragment number for each value of node.x"
         )
     if numbers.dtype.kind not in "biu":
         raise RunFailed(f"the fragment map has {numbers.dtype} values; convert them with astype(int)")
@@ -399,6 +395,10 @@ class RoundFragments(ABC):
     @abstractmethod
     def at(self, round: int) -> Fragments:
         """Return the assignment of parameters to fragments that applies in the given round."""
+
+    def indices(self, k: int) -> NoReturn:
+        """Raise ``RunFailed``, because only the map of a round has indices."""
+        raise RunFailed(f"this fragment map depends on the round; use fragments.at(t).indices({k})")
 
     def parts(self, received: Sequence[Message]) -> list[Part]:
         """Return the sender, fragment number, parameter indices and values of each message, as a ``Part``.
@@ -461,6 +461,9 @@ class ScheduledFragments(RoundFragments):
     def at(self, round: int) -> Fragments:
         """Return the assignment of parameters to fragments that applies in the given round."""
         return self._build(round)
+
+    def __len__(self) -> int:
+        raise RunFailed("this fragment map depends on the round; use len(fragments.at(t))")
 
 
 FragmentMap: TypeAlias = Fragments | RoundFragments

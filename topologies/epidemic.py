@@ -13,7 +13,7 @@ from typing import Annotated
 from annotated_types import Ge
 
 from decentral.seeding import Seeds
-from decentral.topology.graphs import RoundGraphs, check_degree, draw_round, random_recipients
+from decentral.topology.graphs import RoundGraphs, check_degree, count_graphs, draw_round, random_recipients
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,17 +47,17 @@ class Epidemic:
         """Whether the graph is always undirected. This holds only if every node sends to all other nodes."""
         return self.degree == self.n - 1
 
-    def _round_graphs(self, t: int) -> RoundGraphs:
-        shape = (self.fragments if self.per_fragment else 1, self.n, self.degree)
+    def _round_graphs(self, t: int, k: int) -> RoundGraphs:
+        shape = (count_graphs(self.fragments, k) if self.per_fragment else 1, self.n, self.degree)
         return draw_round(random_recipients, self.seeds, t if self.dynamic else None, shape)
 
     def targets(self, i: int, t: int, k: int) -> tuple[int, ...]:
         """Return the recipients that node ``i`` draws in round ``t`` for fragment ``k``."""
-        return self._round_graphs(t).targets(i)[k if self.per_fragment else 0]
+        return self._round_graphs(t, k).targets(i)[k if self.per_fragment else 0]
 
     def sources(self, i: int, t: int, k: int) -> tuple[int, ...]:
         """Return the nodes that draw node ``i`` as a recipient in round ``t`` for fragment ``k``."""
-        return self._round_graphs(t).sources(i)[k if self.per_fragment else 0]
+        return self._round_graphs(t, k).sources(i)[k if self.per_fragment else 0]
 
 
 TOPOLOGY = Epidemic

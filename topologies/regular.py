@@ -14,6 +14,7 @@ from annotated_types import Ge
 from decentral.topology.graphs import (
     UndirectedGraph,
     check_regular,
+    count_graphs,
     draw_round,
     random_regular,
 )
@@ -45,7 +46,7 @@ class Regular(UndirectedGraph):
 
     def targets(self, i: int, t: int, k: int) -> tuple[int, ...]:
         """Return the neighbors of node ``i`` in the graph of round ``t`` and fragment ``k``."""
-        graph_count, graph_index = (self.fragments, k) if self.per_fragment else (1, 0)
+        graph_count, graph_index = (count_graphs(self.fragments, k), k) if self.per_fragment else (1, 0)
         shape = (graph_count, self.n, self.degree)
         return draw_round(random_regular, self.seeds, t if self.dynamic else None, shape).targets(i)[
             graph_index

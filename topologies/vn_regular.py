@@ -10,6 +10,7 @@ from typing import Annotated
 
 from annotated_types import Ge
 
+from decentral.errors import ConfigError
 from decentral.seeding import Seeds
 from decentral.topology import graphs
 
@@ -55,7 +56,11 @@ class VnRegular:
         """
         return self.fragments == 1 or self.degree == self.n * self.fragments - 1
 
-    def _round_graphs(self, draw: graphs.GraphSampler, t: int) -> graphs.RoundGraphs:
+    def _round_graphs(self, draw: graphs.GraphSampler, t: int, k: int) -> graphs.RoundGraphs:
+        if k >= self.fragments:
+            raise ConfigError(
+                f"vn_regular has no virtual node for fragment {k}; raise fragments.count, or use regular"
+            )
         shape = (self.fragments, self.n, self.degree)
         return graphs.draw_round(draw, self.seeds, t if self.dynamic else None, shape)
 
@@ -65,7 +70,7 @@ class VnRegular:
         In this topology, each node is split into several virtual nodes, and the graph connects the virtual
         nodes. If two virtual nodes of the same node receive the fragment, that node is listed twice.
         """
-        return self._round_graphs(graphs.random_virtual_owners, t).targets(i)[k]
+        return self._round_graphs(graphs.random_virtual_owners, t, k).targets(i)[k]
 
     def sources(self, i: int, t: int, k: int) -> tuple[int, ...]:
         """Return the nodes that send fragment ``k`` to node ``i`` in round ``t``.
@@ -73,7 +78,7 @@ class VnRegular:
         In this topology, each node is split into several virtual nodes, and the graph connects the virtual
         nodes. If a node sends the fragment to two virtual nodes of node ``i``, the sender is listed twice.
         """
-        return self._round_graphs(graphs.random_virtual_owners, t).sources(i)[k]
+        return self._round_graphs(graphs.random_virtual_owners, t, k).sources(i)[k]
 
     def virtual_neighbors(self, v: int, t: int) -> tuple[int, ...]:
         """Return the neighbors of the virtual node ``v`` in round ``t``.
@@ -82,7 +87,7 @@ class VnRegular:
         that belong to the same real node as ``v`` are omitted.
         """
         k, i = divmod(v, self.n)
-        drawn = self._round_graphs(graphs.virtual_neighbors, t)
+        drawn = self._round_graphs(graphs.virtual_neighbors, t, k)
         return tuple(u for u in drawn.targets(i)[k] if u % self.n != i)
 
 

@@ -255,6 +255,14 @@ class RoundGraphs:
         return order, np.searchsorted(targets[order], np.arange(self._array.shape[1] + 1))
 
 
+def count_graphs(fragments: int, k: int) -> int:
+    """Return how many graphs to draw for fragment ``k``, if the experiment has ``fragments`` fragments.
+
+    An algorithm's own map can have more fragments. A fragment's graph does not depend on the number.
+    """
+    return fragments if k < fragments else max(16, 1 << int(k).bit_length())
+
+
 def draw_round(draw: GraphSampler, seeds: Seeds, t: int | None, shape: tuple[int, int, int]) -> RoundGraphs:
     """Return the random communication graphs of round ``t``, one for each model fragment.
 
@@ -587,7 +595,9 @@ def draw_recipients(
         return peers[find_smallest_keys(rng, fragments, peers.size, count)]
     rates = np.asarray(weights, dtype=np.float64)
     if rates.shape != peers.shape or not (rates >= 0).all():
-        raise RunFailed(f"draw_recipients needs {peers.size} weights that are 0 or more, but got {rates}")
+        raise RunFailed(
+            f"draw_recipients needs a weight of 0 or more for each of the peers {peers}, but got {rates}"
+        )
     uniform = rng.random((fragments, peers.size))
     with np.errstate(divide="ignore"):  # The smallest exponential key wins with a probability of its rate.
         keys = -np.log1p(-uniform) / rates

@@ -22,6 +22,7 @@ class MeasuredReceivers:
     """Draw each recipient with a probability proportional to a power of its measured speed."""
 
     synchronous: ClassVar[bool] = False
+    topology: ClassVar[None] = None
     measures_links: ClassVar[bool] = True
 
     local_steps: int
@@ -31,7 +32,7 @@ class MeasuredReceivers:
 
     def run(self, node: Node) -> None:
         fragments = node.fragments(self.fragmenter)
-        kept = node.keep(speeds=np.zeros(node.n))  # in bytes per nanosecond, or 0 if unknown
+        kept = node.keep(speeds=np.zeros(node.n))  # in values per nanosecond, or 0 if unknown
         for t in node.rounds():
             node.train(steps=self.local_steps)
             speeds = kept.speeds[node.peers]
@@ -39,7 +40,7 @@ class MeasuredReceivers:
             chosen = draw_recipients(
                 node.rng("recipients", t),
                 node.peers,
-                fragments=len(fragments),
+                fragments=len(fragments.at(t)),
                 count=self.recipients,
                 weights=speeds**self.preference,
             )
@@ -49,6 +50,6 @@ class MeasuredReceivers:
             received = node.inqueue.take_latest()
             for message in received:
                 delay_ns = max(1, message.arrived_ns - message.time_ns)
-                speed = message.values.nbytes / delay_ns
+                speed = message.values.size / delay_ns
                 kept.speeds[message.sender] = max(kept.speeds[message.sender], speed)
             node.update(average, received, fragments)

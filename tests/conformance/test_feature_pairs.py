@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 MODULE = feature_parts.__name__
 FEATURES = (
     *("uses_torch", "predict_with", "data.model", "buffer", "norm", "sampling", "deadline", "fragments"),
-    *("adversaries", "departures", "resume"),
+    *("adversaries", "departures", "resume", "own map", "links"),
 )
 
 
@@ -45,6 +45,8 @@ def load_arm(features, folder, *, server):
         "sampling": "algorithm.clients = 2",
         "deadline": "algorithm.deadline_s = 0.3",
         "fragments": "fragments.count = 3",
+        "own map": "" if server else "algorithm.has_own_map = true",  # FedAvg chooses its own map.
+        "links": "algorithm.measures_links = true",
         "adversaries": 'adversaries = { count = 1, attack = "noise" }',
         "departures": "timeline = [{ from_s = 0.15, nodes = [1], away = true }]",
     }
@@ -64,7 +66,11 @@ def read_metrics(result):
 @pytest.mark.parametrize("pair", list(combinations(FEATURES, 2)), ids="+".join)
 def test_a_pair_of_features(pair, tmp_path, monkeypatch):
     features = set(pair)
-    server = bool(features & {"sampling", "deadline"}) or not features & {"fragments", "predict_with"}
+    server = bool(features & {"sampling", "deadline"}) or not features & {
+        "fragments",
+        "predict_with",
+        "own map",
+    }
     arm = load_arm(features, tmp_path / "file", server=server)
     assert_resume_is_identical(arm, tmp_path / "resumed", monkeypatch)
     if neutral := features & {"predict_with", "buffer"}:

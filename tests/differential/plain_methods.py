@@ -281,3 +281,56 @@ def personal_head(head_factor: float) -> Array:
                 x[i] -= lr * factors * _gradient(x[i], batch)
         x[:, :25] = W @ x[:, :25]
     return x
+
+
+def varied_mosaic(maps: str = "", growth: int = 0, dtype: str = "", importance: float = 0.0) -> Array:
+    """Mosaic with the settings of ``tests.support.fragment_variations``, on its graph ``Shifts``."""
+    x = _start()
+    own_weights = importance * np.arange(INITIAL.size) / (INITIAL.size - 1)
+    for t in range(ROUNDS):
+        _train(x, t)
+        parts = np.array_split(
+            make_stream("fragments", SEED).permutation(INITIAL.size), FRAGMENTS + growth * t
+        )
+        if maps == "layers":
+            parts = [np.arange(25), np.arange(25, 43)]
+        sent = np.rint(16 * x) / 16 if dtype == "int8" else x
+        mean = np.empty_like(x)
+        for k, part in enumerate(parts):
+            mean[:, part] = (x + np.roll(sent, 1 + (t + k) % (NODES - 1), axis=0))[:, part] / 2
+        x = own_weights * x + (1 - own_weights) * mean
+    return x
+
+
+def divshare_measured(recipients: int, preference: float) -> Array:
+    """Simulate the links of ``divshare_most_changed``, and draw recipients by their measured speeds."""
+    x = _start()
+    parts = np.array_split(make_stream("fragments", SEED).permutation(INITIAL.size), FRAGMENTS)
+    busy_until = np.zeros(NODES)
+    speeds = np.zeros((NODES, NODES))
+    in_flight: list[tuple[float, int, int, int, int, Array]] = []
+    for t in range(ROUNDS):
+        _train(x, t)
+        now = t + 1
+        for i in range(NODES):
+            busy_until[i] = max(busy_until[i], now)
+            peers = np.delete(np.arange(NODES), i)
+            weights = np.array([speeds[i, j] or speeds[i].max() or 1 for j in peers]) ** preference
+            # The largest keys u ** (1 / w) are a weighted sample (Efraimidis and Spirakis, 2006).
+            uniform = 1 - make_stream("node/recipients", SEED, i, t).random((FRAGMENTS, NODES - 1))
+            keys = uniform ** (weights.max() / weights)
+            queue = [(k, j) for k in range(FRAGMENTS) for j in sorted(peers[keys[k].argsort()[-recipients:]])]
+            for position in make_stream("node/shuffle", SEED, i, t).permutation(len(queue)):
+                k, j = queue[position]
+                if busy_until[i] < now + 1:
+                    busy_until[i] += 32 * len(parts[k]) / BITS_PER_S
+                    in_flight.append((busy_until[i] + LATENCY_S, j, i, k, now, x[i, parts[k]]))
+        newest = {(j, i, k): (at - sent, values) for at, j, i, k, sent, values in in_flight if at <= now}
+        in_flight = [message for message in in_flight if message[0] > now]
+        copies = np.ones_like(x)
+        for (j, i, k), (delay, values) in newest.items():
+            speeds[j, i] = max(speeds[j, i], len(values) / delay)
+            x[j, parts[k]] += values
+            copies[j, parts[k]] += 1
+        x /= copies
+    return x

@@ -132,6 +132,12 @@ EXAMPLES = {
         {"fragments": {"count": plain.FRAGMENTS, "map": "global"}, "network": SLOW_LINKS},
         [("argsort(-change", "argsort(0 * change"), ("kept.previous = node.x.copy()", "pass")],
     ),
+    "divshare_measured": Example(
+        "MeasuredReceivers",
+        {"recipients": 2, "preference": 2.0},
+        {"fragments": {"count": plain.FRAGMENTS, "map": "global"}, "network": SLOW_LINKS},
+        [("message.arrived_ns", "node.now_ns"), ("speeds**self.preference", "speeds")],
+    ),
 }
 FAULTS = [(name, number) for name, example in EXAMPLES.items() for number in range(len(example.faults))]
 

@@ -40,6 +40,12 @@ CASES = {
     "teacher": ("teacher:Teacher", RING, None),
     "pens": ({"name": "pens:Pens", "selection_rounds": 5}, {}, None),
     "fedbuff": ({"name": "fedbuff:FedBuff", "concurrency": 4, "buffer": 2}, {"run.max_rounds": 60}, None),
+    "loops": ("loops:Mosaic", RING | {"fragments.count": 3}, "mosaic"),
+    "divshare_measured": (
+        {"name": "divshare_measured:MeasuredReceivers", "recipients": 2},
+        {"fragments.count": 3},
+        None,
+    ),
     "divshare_most_changed": (
         {"name": "divshare_most_changed:MostChangedFirst", "recipients": 2},
         {"fragments.count": 3},
@@ -63,7 +69,7 @@ def folder(tmp_path_factory):
             if ".rounds()" in source or "(FedAvg)" in source:
                 (folder / name).write_text(source, encoding="utf-8")
     shutil.copy(ROOT / "launch/templates/my_algorithm.py.txt", folder / "my_algorithm.py")
-    others = {"dp_sgd", "argus", "fedproto", "baselines"}  # Argus needs images, and FedProto a deeper model.
+    others = {"dp_sgd", "argus", "fedproto", "baselines", "two_architectures"}  # They need other models.
     assert {path.stem for path in folder.iterdir()} == {*CASES, *others}
     return folder
 

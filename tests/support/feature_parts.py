@@ -64,20 +64,40 @@ def call_model(model, inputs, copy=None):
     return model(inputs) if copy is None else copy(inputs)
 
 
+def call_average(x, parts):
+    return average(x, parts)
+
+
+def split(node, t):
+    """Return a map with one more fragment in each round."""
+    return np.arange(node.d) % (2 + t)
+
+
+def record_links(node, received):
+    """Log everything that a node can learn about the senders of ``received``."""
+    node.record(links=[[m.arrived_ns, *node.traffic_to(m.sender), *node.link(m.sender)] for m in received])
+
+
 @dataclass(frozen=True, kw_only=True)
 class Gossip(Mosaic):
     predicts: bool = False
+    has_own_map: bool = False
+    measures_links: bool = False
 
     def run(self, node):
-        fragments = node.fragments(self.fragmenter)
-        ks = range(len(fragments))
+        fragments = node.fragments(partial(split, node) if self.has_own_map else self.fragmenter)
         for t in node.rounds():
             node.train(self.local_steps)
-            sent = [
-                (j, node.message(t, k, fragments)) for k in ks for j in self.topology.targets(node.id, t, k)
-            ]
-            expected = [(j, k) for k in ks for j in self.topology.sources(node.id, t, k)]
-            node.update(average, node.exchange(t, sent, expected), fragments)
+            sent, expected = [], []
+            for k in range(len(fragments.at(t))):
+                values = node.x[fragments.at(t).indices(k)].astype(np.float16) if self.has_own_map else None
+                message = node.message(t, k, fragments, values=values)
+                sent += [(j, message) for j in self.topology.targets(node.id, t, k)]
+                expected += [(j, k) for j in self.topology.sources(node.id, t, k)]
+            received = node.exchange(t, sent, expected)
+            if self.measures_links:
+                record_links(node, received)
+            node.update(call_average, received, fragments, model_order=self.has_own_map)
             if self.predicts:
                 node.predict_with(call_model)
 
@@ -92,6 +112,7 @@ class Server(FedAvg):
     """FedAvg with server momentum."""
 
     predicts: bool = False
+    measures_links: bool = False
 
     def init_server(self, server):
         if self.predicts and not self.synchronous:
@@ -104,6 +125,8 @@ class Server(FedAvg):
         return {}
 
     def update_server(self, server, received, kept):
+        if self.measures_links:
+            record_links(server, received)
         change = np.mean([message.values for message in received], axis=0) - server.x
         kept.momentum = 0.3 * kept.momentum + change
         server.apply(kept.momentum)

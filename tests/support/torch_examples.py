@@ -13,6 +13,7 @@ TORCH_EXAMPLES: dict[str, dict[str, Any]] = {
     "cmfd": {"data": {"name": "digits", "public_samples": 20}},
     "dp_sgd": {},
     "fedproto": {"data": {"name": "digits", "model": "tests.support.image_models:make_small"}},
+    "two_architectures": {},
     "argus": {"adversaries": {"count": 1, "attack": "backdoor"}},
 }
 """For each example, the tables that replace those of the first arm of its experiment."""

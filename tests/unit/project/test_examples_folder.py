@@ -61,7 +61,7 @@ def test_the_manual_explains_every_member_that_an_example_uses(name: str) -> Non
     members = {member for cls in (Fragments, Message, InQueue, OutQueue, Topology) for member in vars(cls)}
     for node in ast.walk(ast.parse(read_source(name))):
         if isinstance(node, ast.Attribute):
-            assert not node.attr.startswith("_")
+            assert not node.attr.startswith("_") or node.attr == "__init__"
             if ast.unparse(node.value) == "node":
                 assert f"Node.{node.attr}" in API_ENTRIES or f"`node.{node.attr}`" in PROSE + API, node.attr
             elif node.attr in members:
