@@ -162,6 +162,8 @@ def _hash_settings(job: Job, digests: dict[object, str]) -> str:
         table["train"]["together"] = arm.train.together
     if arm.train.threads == 1:  # Earlier releases lack this key, and their settings must count as equal.
         del table["train"]["threads"]
+    if arm.run.rules == "0.4.0":
+        del table["run"]["rules"]
     if not arm.data.legacy_inputs:
         del table["data"]["legacy_inputs"]
     if arm.run.legacy_sending == depends_on_sending_rule(table["network"]):  # as in an earlier release

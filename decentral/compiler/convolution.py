@@ -10,20 +10,16 @@ from dataclasses import replace
 from functools import cache, partial, reduce
 from itertools import product
 from operator import add, truediv
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
+from decentral.compiler import winograd
 from decentral.compiler.elementwise import Formula, identity, maximum
+from decentral.compiler.images import Pair, flip, pad, pad_and_dilate
 from decentral.compiler.loops import Value
-from decentral.compiler.tensors import IMAGE_NDIM, Shape, Tensor, UnsupportedError, numel, static_shape
+from decentral.compiler.tensors import IMAGE_NDIM, Tensor, UnsupportedError, static_shape
 
 if TYPE_CHECKING:
     from decentral.compiler.program import Program
-
-Pair: TypeAlias = Sequence[int]
-"""A pair of values: one for the vertical axis and one for the horizontal axis."""
-
-_MIN_BORDER_FILL = 8192
-"""The number of values in a padded image from which only its border is filled, and not the whole image."""
 
 
 def convolution(
@@ -44,6 +40,8 @@ def convolution(
     channel, y, x).
     """
     _check_supported(x, transposed, groups)
+    if winograd.is_faster(program, x, weight, steps, padding, dilation):
+        return winograd.convolve(program, x, weight, bias, padding)
     patches = pad(program, x, padding).windows(static_shape(weight.shape[2:]), steps, dilation)
     filters = program.contiguous_copy(weight.permute(2, 3, 1, 0))  # make output channels contiguous
     return program.einsum("byxijc,ijco,o->boyx", patches, filters, bias)
@@ -67,16 +65,21 @@ def convolution_backward(
     _check_supported(x, transposed, groups)
     kernel_size = static_shape(weight.shape[2:])
     grad_x = grad_weight = grad_bias = None
-    if output_mask[0]:
+    is_winograd = winograd.is_faster(program, x, weight, steps, padding, dilation)
+    if is_winograd:
+        grad_x, grad_weight = winograd.compute_gradients(
+            program, gradient, x, weight, padding, for_input=output_mask[0]
+        )
+    if output_mask[0] and not is_winograd:
         reach = [spacing * (size - 1) for spacing, size in zip(dilation, kernel_size, strict=True)]
         before = [extent - margin for extent, margin in zip(reach, padding, strict=True)]
         if min(before) < 0:
             raise UnsupportedError("a convolution whose padding exceeds the reach of its kernel")
         sides = [side + extent for side, extent in zip(static_shape(x.shape[2:]), reach, strict=True)]
-        dilated = _pad_and_dilate(program, gradient, (*gradient.shape[:2], *sides), before, steps)
+        dilated = pad_and_dilate(program, gradient, (*gradient.shape[:2], *sides), before, steps)
         patches = dilated.windows(kernel_size, (1, 1), dilation)
-        grad_x = program.einsum("byxijo,ocij->bcyx", patches, _flip(weight))
-    if output_mask[1]:
+        grad_x = program.einsum("byxijo,ocij->bcyx", patches, flip(weight))
+    if output_mask[1] and not is_winograd:
         patches = pad(program, x, padding).windows(kernel_size, steps, dilation)
         grad_weight = program.einsum("boyx,byxijc->ocij", gradient, patches)
     if output_mask[2]:
@@ -92,11 +95,13 @@ def max_pool(
     padding: Pair = (0, 0),
     dilation: Pair = (1, 1),
     ceil_mode: bool = False,
-) -> tuple[Tensor, Tensor]:
+    *,
+    needs_index: bool = True,
+) -> tuple[Tensor, Tensor | None]:
     """Return the maximum of each window, and the index of that maximum within the window."""
     kernel_size, steps = _pool_arguments(kernel_size, steps, ceil_mode)
     elements = _window_elements(pad(program, x, padding, -float("inf")), kernel_size, steps, dilation)
-    return program.map(_maximum, *elements), program.map(_argmax, *elements)
+    return program.map(_maximum, *elements), program.map(_argmax, *elements) if needs_index else None
 
 
 def max_pool_backward(
@@ -149,49 +154,6 @@ def average_pool_backward(
     kernel_size, steps = _pool_arguments(kernel_size, steps, ceil_mode)
     part = program.map(truediv, gradient, kernel_size[0] * kernel_size[1])
     return _pool_backward(program, x, (kernel_size, steps, padding, (1, 1)), _add_gradient, part)
-
-
-def pad(program: Program, x: Tensor, padding: Pair, fill_value: float = 0.0) -> Tensor:
-    """Return the images padded on all sides with ``fill_value``."""
-    if not any(padding):
-        return x
-    sides = [side + 2 * margin for side, margin in zip(static_shape(x.shape[2:]), padding, strict=True)]
-    return _pad_and_dilate(program, x, (*x.shape[:2], *sides), padding, (1, 1), fill_value)
-
-
-def _pad_and_dilate(
-    program: Program, x: Tensor, shape: Shape, before: Pair, steps: Pair, fill_value: float = 0.0
-) -> Tensor:
-    """Return the images ``x`` with padding around them and gaps between their pixels.
-
-    The result has the given ``shape``, and ``fill_value`` fills the padding and the gaps. ``before`` is the
-    padding at the top and on the left. ``steps`` is the vertical and horizontal distance between neighboring
-    pixels of ``x`` in the result, so (1, 1) leaves no gaps.
-    """
-    if shape == x.shape:
-        return x
-    out = program.allocate(shape)
-    if set(steps) != {1} or program.max_size(numel(shape[1:])) < _MIN_BORDER_FILL:
-        program.map(identity, fill_value, into=out)
-    else:
-        for axis, margin in enumerate(before, 2):
-            side, inner_side = static_shape((shape[axis], x.shape[axis]))
-            for first, end in ((0, margin), (margin + inner_side, side)):
-                if first < end:
-                    border = replace(out, shape=(*shape[:axis], end - first, *shape[axis + 1 :]))
-                    program.map(identity, fill_value, into=replace(border, offset=first * out.strides[axis]))
-    start = sum(margin * stride for margin, stride in zip(before, out.strides[2:], strict=True))
-    strides = [stride * step for stride, step in zip(out.strides[2:], steps, strict=True)]
-    inside = replace(out, shape=x.shape, strides=(*out.strides[:2], *strides), offset=start)
-    program.map(identity, x, into=inside)
-    return out
-
-
-def _flip(weight: Tensor) -> Tensor:
-    """Return a view of convolution weights that is flipped vertically and horizontally."""
-    (height, width), (*others, down, right) = static_shape(weight.shape[2:]), weight.strides
-    start = weight.offset + (height - 1) * down + (width - 1) * right
-    return replace(weight, offset=start, strides=(*others, -down, -right))
 
 
 def _window_elements(x: Tensor, kernel_size: Pair, steps: Pair, dilation: Pair) -> list[Tensor]:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
-from decentral.compiler.loops import FLOAT, Value, concatenate, float_type
+from decentral.compiler.loops import FLOAT, INTEGER, Value, concatenate, float_type
 from decentral.compiler.tensors import VECTOR_WIDTHS, Axis, Kernel, Offsets, PerSample, add_offsets, advance
 
 T = TypeVar("T")
@@ -83,13 +83,51 @@ def _transpose(kernel: Kernel, written: Axis, read: Axis, *, others: list[Axis])
                     kernel.write(values, 0, target + each * read.strides[0], height)
 
 
+class Reduction(NamedTuple):
+    """How the terms of a reduction are combined.
+
+    Attributes:
+        add: combines two terms. It must be commutative and associative, up to rounding.
+        initial: the identity element of ``add``, such as 0 for a sum.
+        block: the number of terms in a partial result, or None to add all terms one after the other.
+    """
+
+    add: Callable[[Value, Value], Value]
+    initial: float
+    block: int | None
+
+
+class _Total:
+    """A variable of ``width`` floats in the generated code, to which terms are added."""
+
+    def __init__(self, kernel: Kernel, reduction: Reduction, width: int = 1) -> None:
+        self._kernel = kernel
+        self._reduction = reduction
+        self._sums = kernel.variables(2, reduction.initial, float_type(width))
+        """The current partial sum, and the sum of the earlier ones."""
+        self._count = kernel.variables(1, 0, INTEGER)
+
+    def add(self, term: Value) -> None:
+        add, initial, block = self._reduction
+        self._sums[0] = add(self._sums[0], term)
+        if block is not None:
+            self._count[0] += 1
+            with self._kernel.when(self._count[0].equals(block)):
+                self._sums[1] = add(self._sums[1], self._sums[0])
+                self._sums[0] = initial
+                self._count[0] = 0
+
+    def read(self) -> Value:
+        add, _, block = self._reduction
+        return self._sums[0] if block is None else add(self._sums[1], self._sums[0])
+
+
 def reduce_kernel(
     kernel: Kernel,
     axes: tuple[Axis, ...],
     formula: Formula,
     scalars: tuple[Scalar, ...],
-    add: Callable[[Value, Value], Value],
-    initial: float,
+    reduction: Reduction,
 ) -> None:
     """Generate code for a reduction, such as a sum of squares.
 
@@ -102,8 +140,7 @@ def reduce_kernel(
         axes: the nested loops that visit all elements of the tensors.
         formula: computes one term from the input elements and ``scalars``.
         scalars: further arguments of ``formula``.
-        add: combines two terms. It must be commutative and associative, up to rounding.
-        initial: the identity element of ``add``, such as 0 for a sum.
+        reduction: how the terms are combined.
     """
     reduced = [axis for axis in axes if not axis.strides[0]]
     kept = [axis for axis in axes if axis.strides[0]]
@@ -112,7 +149,7 @@ def reduce_kernel(
     vector_axis, others = _choose_vector_axis(kept, kernel.dtypes, inputs)
     if vector_axis.size == 1:
         _reduce_across_lanes(
-            kernel, kept, reduced, lambda *elements: formula(*elements, *scalar_values), add, initial
+            kernel, kept, reduced, lambda *elements: formula(*elements, *scalar_values), reduction
         )
     else:
         # Wide vectors span several registers, whose additions do not wait for each other.
@@ -122,15 +159,16 @@ def reduce_kernel(
         ):
             for outer in kernel.loop_nest(others):
                 offsets = advance(outer, vector_axis, column)
-                total = kernel.variables(1, initial, float_type(width))
+                total = _Total(kernel, reduction, width)
                 for inner in kernel.loop_nest(reduced):
                     elements = _read_inputs(kernel, vector_axis, add_offsets(offsets, inner), width)
-                    total[0] = add(total[0], formula(*elements, *scalar_values))
+                    total.add(formula(*elements, *scalar_values))
+                result = total.read()
                 if vector_axis.strides[0] == 1:
-                    kernel.write(total[0], 0, offsets[0], width)
+                    kernel.write(result, 0, offsets[0], width)
                     continue
                 for lane in range(width):
-                    kernel.write(total[0][lane], 0, advance(offsets, vector_axis, lane)[0])
+                    kernel.write(result[lane], 0, advance(offsets, vector_axis, lane)[0])
 
 
 def _reduce_across_lanes(
@@ -138,8 +176,7 @@ def _reduce_across_lanes(
     kept: list[Axis],
     reduced: list[Axis],
     formula: Formula,
-    add: Callable[[Value, Value], Value],
-    initial: float,
+    reduction: Reduction,
 ) -> None:
     """Generate code for a reduction, such as a sum, with SIMD vectors along an axis that is summed over.
 
@@ -154,7 +191,8 @@ def _reduce_across_lanes(
         else VECTOR_WIDTHS[0]
     )
     for outer in kernel.loop_nest(kept):
-        lanes, total = kernel.variables(1, initial, float_type(lane_count)), kernel.variables(1, initial)
+        lanes = _Total(kernel, reduction, lane_count)
+        total = _Total(kernel, reduction)
         for inner in kernel.loop_nest(reduced):
             for column, width in kernel.chunks(vector_axis.size, (lane_count,)):
                 elements = _read_inputs(
@@ -162,13 +200,15 @@ def _reduce_across_lanes(
                 )
                 term = formula(*elements)
                 if width == lane_count:
-                    lanes[0] = add(lanes[0], term)
+                    lanes.add(term)
                 else:
                     for lane in range(width):
-                        total[0] = add(total[0], term[lane])
+                        total.add(term[lane])
+        result = total.read()
+        vector = lanes.read()
         for lane in range(lane_count):
-            total[0] = add(total[0], lanes[0][lane])
-        kernel.write(total[0], 0, outer[0])
+            result = reduction.add(result, vector[lane])
+        kernel.write(result, 0, outer[0])
 
 
 def _choose_vector_axis(

@@ -133,7 +133,8 @@ def _emit_tile(
         if len(kernel.dtypes) > BIAS:
             each[row] = _read_bias(tile, columns, locate(BIAS, row, column), lanes)
         if resumes is not None:
-            each[row] = resumes.select(read(tile, RESULT, row, column, lanes), each[row])
+            earlier = 0.0 if tiling.has_partial_sums else read(tile, RESULT, row, column, lanes)
+            each[row] = resumes.select(earlier, each[row])
     for term in terms:
         view = tile.at(term)
         shared = [read(view, tiling.shared_factor, 0, *vector) for vector in vectors]
@@ -145,6 +146,8 @@ def _emit_tile(
                     values[key] = read(view, tiling.row_factor, row, column, lanes)
                 each[row] = kernel.fma(values[key], other, each[row])
     for each, row, column, lanes in cells:
+        if resumes is not None and tiling.has_partial_sums:
+            each[row] = resumes.select(each[row] + read(tile, RESULT, row, column, lanes), each[row])
         tile.write(each[row], RESULT, locate(RESULT, row, column), lanes)
 
 

@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING
 from decentral.compiler.elementwise import identity
 from decentral.compiler.loops import Value
 from decentral.compiler.math_functions import square_root
-from decentral.compiler.tensors import Shape, Size, Tensor, UnsupportedError, numel
+from decentral.compiler.tensors import PerSample, Shape, Size, Tensor, UnsupportedError, numel
 
 if TYPE_CHECKING:
     from decentral.compiler.program import Program
 
 Axes = Sequence[int]
+_CACHED_FLOATS = 1 << 15
 
 
 def group_norm(
@@ -35,10 +36,16 @@ def group_norm(
     """Normalize each group of channels in each sample of ``x``, which has the axes (b, c, ...)."""
     grouped = x.split(1, groups, -1)
     over = range(2, len(grouped.shape))
-    mean, scale = _statistics(program, grouped, over, epsilon)
     into = program.allocate(x.shape)
+    mean, scale = (program.allocate((*grouped.shape[:2], *(1 for _ in over))) for _ in range(2))
     affine = [each and _per_channel(each, grouped) for each in (weight, bias)]
-    _normalize(program, grouped, mean, scale, *affine, into=into.split(1, groups, -1))
+    # A sample is read three times, so it should stay in the cache.
+    cached_samples = max(1, _CACHED_FLOATS // program.max_size(numel(x.shape[1:])))
+    is_large = x.shape[0] == PerSample(1) and cached_samples < program.max_batch_size
+    for select in program.sample_groups(cached_samples) if is_large else [identity]:
+        _statistics(program, select(grouped), over, epsilon, into=(select(mean), select(scale)))
+        normalized = select(into).split(1, groups, -1)
+        _normalize(program, select(grouped), select(mean), select(scale), *affine, into=normalized)
     return into, mean, scale
 
 
@@ -169,17 +176,19 @@ def batch_norm_backward(
     return into, _view(grad_weight, (x.shape[1],)), _view(grad_bias, (x.shape[1],))
 
 
-def _moments(program: Program, x: Tensor, over: Axes) -> tuple[Tensor, Tensor]:
-    """Return the mean and variance over the axes ``over``, which are kept with size 1."""
+def _moments(program: Program, x: Tensor, over: Axes, into: Tensor | None = None) -> tuple[Tensor, Tensor]:
+    """Return the mean, which goes ``into`` that tensor, and the variance. The axes ``over`` get size 1."""
     size = numel(tuple(x.shape[axis] for axis in over))
-    mean = program.map(truediv, program.reduce(identity, x, over=over), size)
+    mean = program.map(truediv, program.reduce(identity, x, over=over), size, into=into)
     return mean, program.map(truediv, program.reduce(_squared_difference, x, mean, over=over), size)
 
 
-def _statistics(program: Program, x: Tensor, over: Axes, epsilon: float) -> tuple[Tensor, Tensor]:
+def _statistics(
+    program: Program, x: Tensor, over: Axes, epsilon: float, into: Sequence[Tensor | None] = (None, None)
+) -> tuple[Tensor, Tensor]:
     """Return the mean and the reciprocal of the standard deviation over the axes ``over``."""
-    mean, variance = _moments(program, x, over)
-    return mean, program.map(_scale, variance, epsilon)
+    mean, variance = _moments(program, x, over, into[0])
+    return mean, program.map(_scale, variance, epsilon, into=into[1])
 
 
 def _normalize(

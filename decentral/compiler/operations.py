@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-from decentral.compiler import convolution, cross_entropy, embedding, normalization, random_numbers
+from decentral.compiler import convolution, cross_entropy, embedding, images, normalization, random_numbers
 from decentral.compiler.elementwise import identity
 from decentral.compiler.loops import BYTE, DOUBLE, FLOAT, INT32, INTEGER, Value
 from decentral.compiler.math_functions import exponential, hyperbolic_tangent, logarithm, sigmoid, square_root
@@ -315,6 +315,9 @@ LOWERINGS: dict[Any, Lowering] = {
     aten.squeeze.dims: squeeze,
     aten.expand.default: expand,
     aten._to_copy.default: convert,
+    aten.slice.Tensor: images.select_range,
+    aten.slice_backward.default: images.select_range_backward,
+    aten.constant_pad_nd.default: images.pad_with_constant,
     aten.add.Tensor: add,
     aten.sub.Tensor: subtract,
     aten.mul.Tensor: elementwise_lowering(operator.mul),

@@ -6,8 +6,10 @@ tensors.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from math import isqrt
 from operator import add
 from typing import Any, TypeAlias
 
@@ -35,6 +37,8 @@ KernelBody: TypeAlias = Callable[..., None]
 
 ALIGNMENT = 64
 """The alignment of newly allocated tensors, in bytes."""
+_MAX_PLAIN_TERMS = 1024
+"""A longer float32 sum is divided into partial sums, because its rounding errors grow with its length."""
 
 
 @dataclass
@@ -69,6 +73,7 @@ class Program:
         pointers: the number of arrays that the caller passes to the compiled program, apart from the
             workspace.
         registers: the SIMD registers for which the loops are arranged. They affect only the speed.
+        is_legacy: whether to support only the operations of version 0.4.0, and to round as it did.
 
     Attributes:
         module: the LLVM module that holds all functions.
@@ -77,8 +82,11 @@ class Program:
         draws: the number of random operations, such as dropout, that the program has so far.
     """
 
-    def __init__(self, max_batch_size: int, pointers: int, registers: Registers = AVX2) -> None:
-        self._registers = registers
+    def __init__(
+        self, max_batch_size: int, pointers: int, registers: Registers = AVX2, *, is_legacy: bool = False
+    ) -> None:
+        self.registers = registers
+        self.is_legacy = is_legacy
         self.max_batch_size, self.workspace_bytes = max_batch_size, 0
         self.seed: Tensor | None = None
         self.draws = 0
@@ -174,6 +182,25 @@ class Program:
             addresses.append(self._main.address(buffer.pointer.llvm, start, BYTE))
         self._main.builder.call(self._kernels[key], [self._batch_size.llvm, *addresses])
 
+    def sample_groups(self, size: int) -> Iterator[Callable[[Tensor], Tensor]]:
+        """Emit a loop in whose body the batch is a group of at most ``size`` samples.
+
+        The generator yields once, with a function that selects the group from a tensor of the whole batch.
+        """
+        batch_size, max_batch_size = self._batch_size, self.max_batch_size
+        for start in self._main.loop(batch_size, size):
+            rest = batch_size - start
+            self._batch_size = (rest < size).select(rest, size)
+            self.max_batch_size = min(size, max_batch_size)
+            yield partial(self._skip_samples, start)
+        self._batch_size, self.max_batch_size = batch_size, max_batch_size
+
+    def _skip_samples(self, count: Value, tensor: Tensor) -> Tensor:
+        buffer = self._buffers[tensor.buffer]
+        address = self._main.address(buffer.pointer.llvm, count * tensor.strides[0], tensor.dtype)
+        self._buffers.append(replace(buffer, pointer=Value(self._main, address), size=0))
+        return replace(tensor, buffer=len(self._buffers) - 1)
+
     def finish(self, advances: Sequence[Size]) -> None:
         """Complete the program by emitting its entry point, a function that processes several batches.
 
@@ -243,10 +270,21 @@ class Program:
         into = self.allocate(tuple(1 if axis in over else size for axis, size in enumerate(shape)))
         strides = [tensor.expand(shape).strides for tensor in (into, *tensors)]
         axes = coalesce_axes(shape, strides)
-        self.call(elementwise.reduce_kernel, [into, *tensors], tuple(axes), formula, scalars, add, initial)
+        terms = self.max_size(numel(tuple(shape[axis] for axis in over)))
+        block = None if self.is_legacy or terms <= _MAX_PLAIN_TERMS else isqrt(terms)
+        reduction = elementwise.Reduction(add, initial, block)
+        self.call(elementwise.reduce_kernel, [into, *tensors], tuple(axes), formula, scalars, reduction)
         return into
 
-    def einsum(self, equation: str, first: Tensor, second: Tensor, bias: Tensor | None = None) -> Tensor:
+    def einsum(
+        self,
+        equation: str,
+        first: Tensor,
+        second: Tensor,
+        bias: Tensor | None = None,
+        *,
+        into: Tensor | None = None,
+    ) -> Tensor:
         """Contract two tensors like ``torch.einsum``, and add ``bias`` to the result if it is given."""
         input_names, result = equation.split("->")
         names = [result, *input_names.split(",")]
@@ -254,13 +292,14 @@ class Program:
         sizes: dict[str, Size] = {}
         for name, tensor in zip(names[1:], factors, strict=False):
             sizes.update(zip(name, tensor.shape, strict=True))
-        into = self.allocate(tuple(sizes[letter] for letter in result))
+        into = into or self.allocate(tuple(sizes[letter] for letter in result))
         strides = [
             [dict(zip(name, tensor.strides, strict=True)).get(letter, 0) for letter in sizes]
             for name, tensor in zip(names, [into, *factors], strict=False)
         ]
         axes = coalesce_axes(tuple(sizes.values()), strides)
-        self._contract(into, factors, choose_tiling(axes, len(strides), self._registers, self.max_batch_size))
+        tiling = choose_tiling(axes, len(strides), self.registers, self.max_batch_size)
+        self._contract(into, factors, tiling._replace(has_partial_sums=not self.is_legacy))
         return into
 
     def _contract(self, into: Tensor, factors: list[Tensor], tiling: Tiling) -> None:

@@ -161,6 +161,8 @@ def _emit_node(program: Program, node: Node, other: Node, values: dict[Node, Any
         _merge_argument(node.args, other.args, values),
         _merge_argument(node.kwargs, other.kwargs, values),
     )
+    if operation is torch.ops.aten.max_pool2d_with_indices.default:
+        kwargs["needs_index"] = any(user.args[1] == 1 and user.users for user in node.users)
     try:
         result = LOWERINGS[operation](program, *args, **kwargs)
     except (TypeError, ValueError, LookupError, AssertionError) as error:  # unexpected arguments or shapes

@@ -7,6 +7,7 @@ from typing import Any
 
 _TABLE_VALUES: Mapping[str, Mapping[str, Any]] = {
     "train": {"compile": False, "precision": "float32", "threads": 1},  # Commit 4ed473b never compiled.
+    "run": {"rules": "0.4.0"},
     "evaluate": {"after": "averaging"},
     "data": {"legacy_inputs": True},  # Up to commit b7fd7f77, some names in files had another meaning.
 }

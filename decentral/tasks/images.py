@@ -159,10 +159,16 @@ class _Cifar(PartlyExchanged):
         """The chosen ResNet, or None for GN-LeNet."""
         return None if self.model == "gn_lenet" else RESNETS[self.model]._replace(classes=self._net.classes)
 
-    def _why_eager(self) -> str | None:
-        if self._resnet:
-            return "the built-in ResNets are not compiled"
-        return "the compiler does not support data.augment" if self.augment else None
+    def _describe_model(self) -> Findings:
+        earlier_reason = None
+        if self._resnet or self.augment:
+            earlier_reason = "version 0.4.0 compiled neither the built-in ResNets nor data.augment"
+        return Findings(
+            needs_eager="ResNet-18 is too large for the compiler" if "resnet18" in self.model else None,
+            needed_eager=earlier_reason,
+            needs_whole_batch=earlier_reason and "the model is a ResNet, or the batches are augmented",
+            activations=self._resnet.count_activations() if self._resnet else None,
+        )
 
     def fetch(self) -> Path:
         """Download the dataset into the data folder, unless it is already there, and verify it."""
@@ -188,10 +194,7 @@ class _Cifar(PartlyExchanged):
             shapes=self.shapes(),
             personal=self.personal(),
             task=self,
-            findings=Findings(
-                needs_eager=self._why_eager(),
-                activations=self._resnet.count_activations() if self._resnet else None,
-            ),
+            findings=self._describe_model(),
             prepare=normalize,
             augment=_augment if self.augment else None,
             batch=32,

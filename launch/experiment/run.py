@@ -105,7 +105,7 @@ class TrainingSpec:
         different classes with the same name can have the same ``repr``.
         """
         task = self.task.task if isinstance(self.task, StateExchangingTask) else self.task
-        options = self.may_compile, self.needs_gpu, self.evaluate.batch, self.torch_order
+        options = self.may_compile, self.needs_gpu, self.evaluate.batch, self.torch_order, self.run.rules
         return f"{id(type(task)):x} {self.task} {options}"
 
     @property

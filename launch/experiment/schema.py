@@ -514,6 +514,8 @@ class RunSettings(Settings):
         stop_at_target: whether a job ends shortly after it has reached the experiment's `target`. The time to
             the target stays the same, but the report has no final metric for such a job. This key needs
             emulated time. See docs/guides/sweeps.md.
+        rules: the release whose rules the run follows. With `0.4.0`, models train with that release's engines
+            and arithmetic, which are slower and round differently. decentral sets this key for older runs.
         legacy_sending: whether to send as version 0.3.0 did. Over TCP, a sender then waits for a receipt
             after every message. Nodes send to the lowest ID first. decentral sets this key for older runs.
         legacy_models: whether a custom algorithm sees its models as in version 0.3.0. With `uses_torch`,
@@ -534,6 +536,7 @@ class RunSettings(Settings):
     failure_deadline_s: Annotated[float, Field(gt=0, le=1e9, examples=[5.0])] | None = None
     merge_at_end: bool = False
     stop_at_target: bool = False
+    rules: Literal["0.4.0", "0.5.0"] = "0.5.0"
     legacy_sending: bool = False
     legacy_models: bool = False
 

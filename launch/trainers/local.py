@@ -392,6 +392,8 @@ def load_task(training: TrainingSpec, tasks: dict[str, LoadedTask]) -> LoadedTas
             loaded.compiled = training.may_compile
         if training.torch_order and operations_of(loaded).is_torch_model:
             cast("LoadedTorchTask", loaded).torch_order = True
+        if training.run.rules == "0.4.0" and operations_of(loaded).is_torch_model:
+            cast("LoadedTorchTask", loaded).is_legacy = True
         if training.evaluate.batch is not None:
             operations_of(loaded).evaluation_batch = training.evaluate.batch
     return tasks[key]

@@ -244,7 +244,7 @@ class Trainer:
 
 def _trains_in_slot(learner: Learner) -> TypeGuard[EngineLearner]:
     """Return whether ``learner`` can train in shared memory. A subclass may have further state."""
-    return type(learner) in (BatchedLearner, CompiledLearner, EagerLearner)
+    return isinstance(learner, CompiledLearner) or type(learner) in (BatchedLearner, EagerLearner)
 
 
 def train_learners(prepared: Sequence[PreparedLearner], steps: int) -> list[float]:

@@ -5,8 +5,9 @@ The script prints the CPU time of a training step with the default engine, divid
 figure is the median of their ratios. If PyTorch can train several nodes in one step, it gets a full group of
 nodes, and its time is per node.
 
-``--against COMMIT`` compares with the machine code of an earlier commit instead, such as b716d2f1. It also
-checks that both sides end with bit-identical models.
+``--against COMMIT`` compares with the machine code of an earlier commit instead, such as 6dd9d6b8. With
+``--legacy``, this checkout follows ``run.rules = "0.4.0"``, and both sides must end with bit-identical
+models. ``--avx2`` generates code for AVX2 on a processor with AVX-512.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import time
 from itertools import pairwise
 from pathlib import Path
 
+import llvmlite.binding as llvm
 import numpy as np
 import torch
 from torch import nn
@@ -47,6 +49,13 @@ def build_lenet():
         each for pair in ((3, 6), (6, 16)) for each in (nn.Conv2d(*pair, 5), nn.ReLU(), nn.MaxPool2d(2))
     ]
     return nn.Sequential(*layers, nn.Flatten(), build_mlp(400, 120, 84, 10))
+
+
+def build_cnn():
+    layers = []
+    for pair in pairwise((3, 32, 32, 64, 64)):
+        layers += [nn.Conv2d(*pair, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2)]
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(256, 10))
 
 
 def build_convolution(inputs, outputs, size, step=1):
@@ -81,6 +90,7 @@ MODELS = {
     "wide-mlp": (lambda: build_mlp(784, 1024, 128, 10), (784,)),
     "lenet": (build_lenet, (32, 32, 3)),
     "gn-lenet": (Cifar10._net.module, (32, 32, 3)),
+    "cnn": (build_cnn, (32, 32, 3)),
     "resnet-20": (build_resnet20, (32, 32, 3)),
     "digits": (lambda: Digits().load()._factory(), (8, 8, 1)),
 }
@@ -152,9 +162,15 @@ def main():
     parser.add_argument("--batches", nargs="+", type=int, default=[8, 32, 64, 256])
     parser.add_argument("--seconds", type=float, default=1.0, help="the least CPU time per figure")
     parser.add_argument("--against", metavar="COMMIT")
+    parser.add_argument("--legacy", action="store_true")
+    parser.add_argument("--avx2", action="store_true")
     parser.add_argument("--export", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     torch.set_num_threads(1)
+    if options.avx2:
+        features = {name: has and "avx512" not in name for name, has in llvm.get_host_cpu_features().items()}
+        llvm.get_host_cpu_features = lambda: llvm.FeatureMap(features)
+        llvm.get_host_cpu_name = lambda: "haswell"
     if options.export:
         engines = {
             (name, batch): create_learner(load_task(name)[0], batch)._engine
@@ -169,6 +185,7 @@ def main():
         print(f"{name:10}", end="")
         for batch in options.batches:
             task, samples = load_task(name)
+            task.is_legacy = options.legacy
             own = create_learner(task, batch)
             if not isinstance(own, CompiledLearner):
                 sys.exit(f"{name} is not compiled on this machine")
@@ -176,7 +193,7 @@ def main():
             others = [create_learner(task, batch, earlier[name, batch] if earlier else None, samples)]
             others += [create_learner(task, batch) for _ in range(getattr(others[0], "lanes", 1) - 1)]
             own_s, ratio = compare(([own], others), options.seconds)
-            if earlier and own.x.tobytes() != others[0].x.tobytes():
+            if earlier and options.legacy and own.x.tobytes() != others[0].x.tobytes():
                 sys.exit(f"{name} has other bits than in {options.against}")
             print(f"{ratio:.2f} ({1e3 * own_s:.2f} ms)".rjust(19), end="", flush=True)
         print()

@@ -219,7 +219,7 @@ class CompiledLearner(EngineLearner):
             self._optimizer_state[:], self._step_counts[1] = 0, 0
         self._round_is_new = False
         positions, sizes = self._epochs.take(steps, rng)
-        inputs, targets = map(np.ascontiguousarray, self._samples.read_batch(positions))
+        inputs, targets = self._read_batches(positions, sizes)
         coefficients, seeds = self._compute_coefficients(steps), np.arange(self._seed, self._seed + steps)
         self._seed += steps
         if poll is None:
@@ -255,11 +255,16 @@ class CompiledLearner(EngineLearner):
         This runs the code of a whole training step, on ``x`` and on a temporary optimizer state.
         """
         engine = self._engine
-        inputs, targets = map(np.ascontiguousarray, self._samples.read_batch(self._shard[samples]))
+        inputs, targets = self._read_batches(self._shard[samples], [len(samples)])
         coefficients = np.array([engine.update_rule.coefficients(self._settings, 1)], dtype=np.float32)
         state, batch = np.zeros_like(self._optimizer_state), (np.array([len(samples)]), inputs, targets)
         losses = engine.train(x, state, coefficients, np.array([seed >> 1]), batch, clip=False)
         return _mean_loss(losses), engine.gradient.copy()
+
+    def _read_batches(self, positions: IntArray, sizes: Sequence[int]) -> tuple[AnyArray, AnyArray]:
+        """Return the inputs and targets of consecutive batches of the given ``sizes``."""
+        inputs, targets = self._samples.read_batch(positions)
+        return np.ascontiguousarray(inputs), np.ascontiguousarray(targets)
 
     def _start_round(self, rng: np.random.Generator) -> None:
         self._rng, self._seed = rng, derive_seed(rng) >> 1 if self._engine.uses_rng else 0

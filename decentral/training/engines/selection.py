@@ -7,21 +7,29 @@ Trials always run on the CPU, so the choice of an engine does not depend on a GP
 
 from __future__ import annotations
 
+import pickle
+import time
 import warnings
 from collections.abc import Callable, Collection, Hashable
-from functools import partial
+from dataclasses import replace
+from functools import cached_property, partial
+from hashlib import sha256
 from textwrap import shorten
 from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from decentral import FloatArray
+from decentral import FloatArray, __version__
 from decentral.breakpoints import count_breakpoints
+from decentral.compiler.code_cache import load_entry, store_entry
+from decentral.compiler.elementwise import identity
 from decentral.compiler.tensors import UnsupportedError
+from decentral.data.storage import code_folder
 from decentral.errors import raise_if_out_of_memory
 from decentral.training.batches import DataSplit, Prepare
 from decentral.training.codegen import module_step
 from decentral.training.codegen.optimizer_step import get_update_rule
+from decentral.training.engines.augmented import AugmentedEngine, augment_trial_samples
 from decentral.training.engines.batched import BatchedEngine, try_batched_engine
 from decentral.training.engines.compiled import CompiledEngine
 from decentral.training.engines.verification import Batch, EngineUnderTest, Reference, Settings
@@ -33,6 +41,8 @@ _CONSECUTIVE_STEPS = 3
 """The number of trial steps with the largest batch size. Every other batch size gets one step."""
 _EXAMPLE_COUNT = 8
 """The number of samples from which a step is recorded, and on which a built-in model is verified."""
+_LONG_TRIAL_S = 1.0
+"""A passed trial that took this long is noted in the cache of compiled code."""
 _EVALUATION_BATCH = 32
 """The batch size of a compiled forward pass. It is small enough to stay in the processor's cache."""
 _trials: WeakKeyDictionary[Findings, dict[Hashable, str | None]] = WeakKeyDictionary()
@@ -45,28 +55,43 @@ class FastEngines:
     Args:
         reference: the model in plain PyTorch, with which the engines are compared.
         findings: the result of inspecting the model, which says which engines may train it.
+        augments: whether the reference's ``prepare`` includes an augmentation.
     """
 
-    def __init__(self, reference: Reference, findings: Findings) -> None:
+    def __init__(self, reference: Reference, findings: Findings, *, augments: bool = False) -> None:
+        self._augments = augments and not reference.is_legacy
         self._reference, self._findings, self._model = reference, findings, reference.model
-        positions = reference.samples.positions_of(np.arange(min(_EXAMPLE_COUNT, len(reference.samples))))
-        self._examples = reference.samples.inputs[positions], reference.samples.labels[positions]
         self._compiled_engines: dict[Hashable, CompiledEngine | str] = {}
         self._batched_engines: dict[Hashable, BatchedEngine | None] = {}
 
-    def get_compiled(self, sgd: Sgd, sizes: Collection[int]) -> CompiledEngine | str:
+    @cached_property
+    def _step_reference(self) -> Reference:
+        """The part of a training step that is compiled. It starts after an augmentation."""
+        reference = self._reference
+        if not self._augments:
+            return reference
+        return replace(
+            reference, samples=augment_trial_samples(reference.samples, reference.prepare), prepare=identity
+        )
+
+    def get_compiled(self, sgd: Sgd, sizes: Collection[int]) -> CompiledEngine | AugmentedEngine | str:
         """Return the compiled training engine, or a string that says why it cannot be used.
 
         The engine is only returned if it gives the same results as PyTorch in a trial. ``sizes`` holds the
         batch sizes that the job uses.
         """
-        reference = self._reference
         key = sgd.batch, sgd.clip_norm, get_update_rule(sgd)  # All learning rates share the same code.
         if key not in self._compiled_engines:
             try:
                 with reproducibly():
+                    step = self._step_reference
                     self._compiled_engines[key] = module_step.compile_training_step(
-                        self._model, self._examples, sgd, reference.loss, reference.prepare
+                        self._model,
+                        _take_examples(step.samples),
+                        sgd,
+                        step.loss,
+                        step.prepare,
+                        is_legacy=step.is_legacy,
                     )
             except UnsupportedError as error:
                 self._compiled_engines[key] = f"the compiler does not support {error}"
@@ -82,8 +107,11 @@ class FastEngines:
         )
         # The test suite covers built-in models, so one step suffices to catch a faulty CPU or torch version.
         plan = [(min(sgd.batch, _EXAMPLE_COUNT), 1)] if self._findings.is_builtin else _plan_trials(sizes)
-        difference = self._run_trials(key, candidate, plan)
-        return result if difference is None else f"with compiled steps, {difference}"
+        if (difference := self._run_trials(key, candidate, plan, result)) is not None:
+            return f"with compiled steps, {difference}"
+        if self._augments:
+            return AugmentedEngine(result, self._reference.prepare, self._step_reference.samples.inputs[0])
+        return result
 
     def get_batched(self, sgd: Sgd, sizes: Collection[int]) -> BatchedEngine | None:
         """Return the engine that trains several nodes' models in one step, or None if it should not be used.
@@ -125,37 +153,65 @@ class FastEngines:
         The compiled code is tested against PyTorch on a batch of samples, whose size is ``batch`` for a
         user's model. Return None if compiling fails or the outputs differ.
         """
+        reference = replace(self._reference, prepare=prepare)
+        inputs, _ = _take_examples(reference.samples)
         try:
             with reproducibly():
                 compiled = module_step.CompiledModule(
-                    self._model, self._examples[0], prepare, _EVALUATION_BATCH
+                    self._model, inputs, prepare, _EVALUATION_BATCH, is_legacy=reference.is_legacy
                 )
         except Exception as error:  # Falling back to PyTorch changes only the last digits of the metrics.
             raise_if_out_of_memory(error)
             return None
-        reference = Reference(self._model, self._reference.samples, self._reference.loss, prepare)
         size = _EXAMPLE_COUNT if self._findings.is_builtin else batch
         trial = partial(reference.compare_outputs, compiled.outputs, size)
         return compiled if self._run_cached(("outputs", size), trial) is None else None
 
-    def _run_trials(self, key: Hashable, engine: EngineUnderTest, plan: list[tuple[int, int]]) -> str | None:
+    def _run_trials(
+        self,
+        key: Hashable,
+        engine: EngineUnderTest,
+        plan: list[tuple[int, int]],
+        compiled: CompiledEngine | None = None,
+    ) -> str | None:
         """Check that the training steps of ``engine`` give the same results as PyTorch.
 
         Each entry of ``plan`` is one comparison, given as a batch size and a number of steps. The outcomes
-        are cached under ``key``.
+        are cached under ``key``. ``compiled`` is the engine's code, if it has any.
 
         Returns:
             A description of the first difference, or None if all results match.
         """
         for size, steps in plan:
             trial = partial(self._reference.compare_training, engine, size, steps)
+            if compiled is not None:
+                trial = partial(self._try_compiled, compiled, engine, size, steps)
             if (difference := self._run_cached((key, size, steps), trial)) is not None:
                 return difference
         return None
 
+    def _try_compiled(
+        self, compiled: CompiledEngine, engine: EngineUnderTest, size: int, steps: int
+    ) -> str | None:
+        """Run one comparison, unless an earlier run has passed it with the same code and the same gradient."""
+        reference = self._step_reference
+        compare = partial(reference.compare_training, engine, size, steps)
+        if steps == 1 or reference.is_legacy or (folder := code_folder()) is None:
+            return compare()
+        gradient = reference.compute_sample_gradient(engine, size)
+        key = sha256(pickle.dumps((__version__, compiled, size, gradient.tobytes())))
+        path = folder / f"{key.hexdigest()[:32]}.passed"
+        if load_entry(path) is not None:
+            return None
+        start_s = time.process_time()
+        difference = compare()
+        if difference is None and time.process_time() - start_s > _LONG_TRIAL_S:
+            store_entry(path, b"")
+        return difference
+
     def _run_cached(self, key: Hashable, trial: Callable[[], str | None]) -> str | None:
         trials = _trials.setdefault(self._findings, {})
-        key = key, self._model.shapes
+        key = key, self._model.shapes, self._reference.is_legacy
         if key not in trials:
             breakpoints = count_breakpoints()
             try:
@@ -167,6 +223,11 @@ class FastEngines:
             if count_breakpoints() > breakpoints:  # It may be reached only with this batch size.
                 trials[key] = "a breakpoint in the code would be missed"
         return trials[key]
+
+
+def _take_examples(samples: DataSplit) -> Batch:
+    positions = samples.positions_of(np.arange(min(_EXAMPLE_COUNT, len(samples))))
+    return samples.inputs[positions], samples.labels[positions]
 
 
 def _summarize_error(error: Exception) -> str:

@@ -9,13 +9,15 @@ in a gradient near zero into a large difference in the weights.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from itertools import count
 from math import prod
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
+from torch.func import functional_call
 from torch.nn.utils import clip_grad_norm_
 from torch.optim.adamw import adamw
 from torch.optim.sgd import sgd
@@ -44,7 +46,22 @@ _ATTEMPTS = 3
 
 Rounding can flip a ReLU or a maximum. Different weights avoid such a flip, but do not hide a real bug.
 """
+_FLIP_TOLERANCES = 20
+"""Flips explain a difference of at most this multiple of the tolerance. Such a step still fails."""
+_FLIP_ATTEMPTS = 8
+_FLIP_SAMPLES = 4
+"""A deep model has so many ReLUs that some flip in almost every batch, with any float32 code.
+
+After a difference that flips explain, the batch keeps its size, but has only this many different samples.
+"""
 _TRIAL_SETTINGS = {"momentum": 0.9, "weight_decay": 0.1, "betas": (0.9, 0.99), "eps": 1e-8}
+
+
+class _Difference(NamedTuple):
+    """How a step differs from PyTorch's, and whether flipped ReLUs could explain that."""
+
+    text: str
+    may_be_flips: bool = False
 
 
 class EngineUnderTest(NamedTuple):
@@ -68,12 +85,16 @@ class EngineUnderTest(NamedTuple):
 
 @dataclass(frozen=True)
 class Reference:
-    """The eager PyTorch computation that fast engines are compared with: a model, its data and its loss."""
+    """The eager PyTorch computation that fast engines are compared with: a model, its data and its loss.
+
+    ``is_legacy`` says that the engines are built and compared as in version 0.4.0.
+    """
 
     model: FlatModel
     samples: DataSplit
     loss: Loss
     prepare: Prepare
+    is_legacy: bool = False
 
     def compare_training(self, engine: EngineUnderTest, size: int, steps: int) -> str | None:
         """Check that ``engine``, a faster implementation of training, computes the same steps as PyTorch.
@@ -85,17 +106,53 @@ class Reference:
         x = self._perturb(draw_initial_model(self.model.factory, self.model.shapes, 0), 0.1, rng)
         state = np.zeros((engine.moments, x.size), dtype=np.float32)
         for number, positions in enumerate(self._draw_batches(size, steps, rng), 1):
-            batch = self.samples.inputs[positions], self.samples.labels[positions]
-            for _ in range(_ATTEMPTS):
-                new_x, new_state = x.copy(), state.copy()
-                difference = self._compare_step(engine, new_x, new_state, number, batch)
-                if difference is None:
-                    break
-                x = self._perturb(x, 1e-3, rng)
-            else:
-                return f"{difference} in a trial with batches of {size}"
-            x, state = new_x, new_state
+            outcome = self._try_step(engine, x, state, number, positions, rng=rng)
+            if isinstance(outcome, str):
+                return f"{outcome} in a trial with batches of {size}"
+            x, state = outcome
         return None
+
+    def compute_sample_gradient(self, engine: EngineUnderTest, size: int) -> FloatArray:
+        """Return PyTorch's gradient on a fixed batch of ``size``, which shows changes of the code or data."""
+        rng = np.random.default_rng(size)
+        x = self._perturb(draw_initial_model(self.model.factory, self.model.shapes, 0), 0.1, rng)
+        (positions,) = self._draw_batches(size, 1, rng)
+        self._backward(engine, x, 1, (self.samples.inputs[positions], self.samples.labels[positions]))
+        return flatten(
+            {name: each.grad for name, each in self.model.module.named_parameters()}, self.model.shapes
+        )
+
+    def _try_step(
+        self,
+        engine: EngineUnderTest,
+        x: FloatArray,
+        state: FloatArray,
+        number: int,
+        positions: IntArray,
+        *,
+        rng: np.random.Generator,
+    ) -> tuple[FloatArray, FloatArray] | str:
+        """Return the weights and the optimizer state after a matching step, or the last difference."""
+        attempts = _ATTEMPTS
+        chosen = positions
+        for attempt in count(1):
+            batch = self.samples.inputs[chosen], self.samples.labels[chosen]
+            new_x, new_state = x.copy(), state.copy()
+            uses_float64 = attempt >= _ATTEMPTS and not self.is_legacy
+            difference = self._compare_step(
+                engine, new_x, new_state, number, batch, uses_float64=uses_float64
+            )
+            if difference is None:
+                return new_x, new_state
+            x = self._perturb(x, 1e-3, rng)
+            if attempt == 1 and difference.may_be_flips and not self.is_legacy:
+                attempts = _FLIP_ATTEMPTS
+            if attempt == attempts:
+                break
+            if attempts == _FLIP_ATTEMPTS:
+                few = rng.permutation(positions)[:_FLIP_SAMPLES]
+                chosen = rng.permutation(np.resize(few, len(positions)))
+        return difference.text
 
     def compare_outputs(self, outputs: Callable[[FloatArray, AnyArray], FloatArray], size: int) -> str | None:
         """Check that a faster implementation of the forward pass gives the same outputs as PyTorch.
@@ -144,49 +201,85 @@ class Reference:
         return x
 
     def _compare_step(
-        self, engine: EngineUnderTest, x: FloatArray, state: FloatArray, number: int, batch: Batch
-    ) -> str | None:
-        """Run one step of ``engine`` in place, and return how it differs from PyTorch's step, or None."""
+        self,
+        engine: EngineUnderTest,
+        x: FloatArray,
+        state: FloatArray,
+        number: int,
+        batch: Batch,
+        *,
+        uses_float64: bool,
+    ) -> _Difference | None:
+        """Run one step of ``engine`` in place, and return how it differs from PyTorch's step, or None.
+
+        With ``uses_float64``, float64 decides about a differing gradient, because PyTorch has errors too.
+        """
         model, before, expected_state = self.model, x.copy(), state.copy()
         expected_loss = self._backward(engine, x, number, batch)
         gradients = {name: value.grad for name, value in model.module.named_parameters()}
         expected_gradient = flatten(gradients, model.shapes)
         if not np.isfinite(expected_gradient).all():
-            return "PyTorch's own gradient is not finite"
+            return _Difference("PyTorch's own gradient is not finite")
         # Scale the learning rate so that the step is small for any scale of the data.
         settings = {**_TRIAL_SETTINGS, "lr": 0.01 * min(1.0, (_norm(x) + 1) / (_norm(expected_gradient) + 1))}
         if engine.moments == 0:
             settings["momentum"] = 0.0
         loss, gradient = engine.step(x, state, settings, number, (batch[0].copy(), batch[1].copy()))
         if not np.isclose(loss, expected_loss, rtol=_TOLERANCE, atol=1e-6, equal_nan=True):
-            return "the loss differs from PyTorch's"
+            return _Difference("the loss differs from PyTorch's")
         noise = 1e-4 * _norm(expected_gradient) + 1e-7 * _norm(before)
-        if name := self._find_mismatch(gradient, expected_gradient, expected_gradient, noise):
-            return f"the gradient of {name} differs from PyTorch's"
+        name = self._find_mismatch(gradient, expected_gradient, expected_gradient, noise)
+        if name and uses_float64:
+            exact = self._compute_exact_gradient(engine, before, number, batch)
+            name = name if exact is None else self._find_mismatch(gradient, exact, exact, noise)
+        if name:
+            large = self._find_mismatch(
+                gradient, expected_gradient, _FLIP_TOLERANCES * expected_gradient, noise
+            )
+            return _Difference(f"the gradient of {name} differs from PyTorch's", may_be_flips=large is None)
         self._update(gradient, expected_state, settings, number)
         expected_x = model.x
         with np.errstate(invalid="ignore"):  # a buffer may start at infinity
             change = expected_x - before
         if name := self._find_mismatch(x, expected_x, change, 0.0):
-            return f"the new value of {name} differs from PyTorch's"
+            return _Difference(f"the new value of {name} differs from PyTorch's")
         for actual, expected in zip(state, expected_state, strict=True):
             if name := self._find_mismatch(actual, expected, expected, 0.0):
-                return f"the optimizer state of {name} differs from PyTorch's"
+                return _Difference(f"the optimizer state of {name} differs from PyTorch's")
         return None
 
     def _backward(self, engine: EngineUnderTest, x: FloatArray, number: int, batch: Batch) -> float:
         model, (inputs, targets) = self.model, (torch.from_numpy(each.copy()) for each in batch)
         model.load(x)
         model.module.zero_grad()
-        masks = (
-            nullcontext() if engine.dropout is None else _FixedDropout(engine.dropout(number, len(inputs)))
-        )
-        with model.rng_scope(), masks:
+        with model.rng_scope(), _fix_dropout(engine, number, len(inputs)):
             loss = self.loss(model.module(self.prepare(inputs)), targets)
             loss.backward()  # type: ignore[no-untyped-call]
         if engine.clip_norm is not None:
             clip_grad_norm_(model.parameters, engine.clip_norm)
         return loss.item()
+
+    def _compute_exact_gradient(
+        self, engine: EngineUnderTest, x: FloatArray, number: int, batch: Batch
+    ) -> FloatArray | None:
+        """Return the gradient that PyTorch computes in float64, or None if the code works only in float32."""
+        model = self.model
+        current = named_tensors(model.module)
+        tensors = {name: _to_double(value.detach().clone()) for name, value in current.items()}
+        for (name, _), value in zip(
+            model.shapes, tensor_views(torch.from_numpy(x), model.shapes), strict=True
+        ):
+            tensors[name].copy_(value).requires_grad_(current[name].requires_grad)
+        inputs, targets = (torch.from_numpy(each.copy()) for each in batch)
+        try:
+            with model.rng_scope(), _fix_dropout(engine, number, len(inputs)):
+                outputs = functional_call(model.module, tensors, (_to_double(self.prepare(inputs)),))
+                self.loss(outputs, _to_double(targets)).backward()  # type: ignore[no-untyped-call]
+        except (RuntimeError, AttributeError):
+            return None
+        if engine.clip_norm is not None:
+            clip_grad_norm_(tensors.values(), engine.clip_norm)
+        return flatten({name: value.grad for name, value in tensors.items()}, model.shapes)
 
     def _update(self, gradient: FloatArray, state: FloatArray, settings: Settings, number: int) -> None:
         """Update the module's weights and the optimizer ``state`` with one step of torch's SGD or AdamW.
@@ -266,6 +359,14 @@ class Reference:
             ):
                 return name
         return None
+
+
+def _fix_dropout(engine: EngineUnderTest, number: int, size: int) -> AbstractContextManager[object]:
+    return nullcontext() if engine.dropout is None else _FixedDropout(engine.dropout(number, size))
+
+
+def _to_double(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.double() if tensor.is_floating_point() else tensor
 
 
 def _split_by_tensor(flat: FloatArray, shapes: Shapes) -> Iterator[tuple[str, FloatArray]]:

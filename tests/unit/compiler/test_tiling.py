@@ -111,10 +111,13 @@ def draw_contractions(rng):
 
 
 def compile_for(registers, monkeypatch, emit, arrays):
-    """Compile ``emit`` with the tiles of another CPU. The scratch memory starts out as NaN."""
+    """Compile ``emit`` with the tiles of another CPU. The scratch memory starts out as NaN.
+
+    The rules of 0.4.0 have no partial sums. test_accuracy.py compares the processors with these sums.
+    """
     monkeypatch.setattr(machine_code, "_get_registers", lambda: registers)
     code = machine_code.compile_program(
-        "", emit, max_batch_size=MAX_BATCH, advances=[0] * arrays, folder=None
+        "", emit, max_batch_size=MAX_BATCH, advances=[0] * arrays, folder=None, is_legacy=True
     )
     code._memory[:] = 0xFF
     return code
