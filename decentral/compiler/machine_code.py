@@ -40,6 +40,7 @@ class CompiledProgram:
 
     def __init__(self, code: bytes, memory_bytes: int, arrays: int) -> None:
         self._init_args = code, memory_bytes, arrays
+        self.object_code = code
         self.memory_bytes = memory_bytes
         self._engine = _link(code)
         prototype = CFUNCTYPE(None, c_int64, *[c_void_p] * (2 + arrays))

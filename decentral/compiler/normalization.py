@@ -6,8 +6,8 @@ reciprocal of the standard deviation, which torch calls ``rstd``.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from operator import truediv
+from collections.abc import Callable, Sequence
+from operator import add, truediv
 from typing import TYPE_CHECKING
 
 from decentral.compiler.elementwise import identity
@@ -39,10 +39,8 @@ def group_norm(
     into = program.allocate(x.shape)
     mean, scale = (program.allocate((*grouped.shape[:2], *(1 for _ in over))) for _ in range(2))
     affine = [each and _per_channel(each, grouped) for each in (weight, bias)]
-    # A sample is read three times, so it should stay in the cache.
-    cached_samples = max(1, _CACHED_FLOATS // program.max_size(numel(x.shape[1:])))
-    is_large = x.shape[0] == PerSample(1) and cached_samples < program.max_batch_size
-    for select in program.sample_groups(cached_samples) if is_large else [identity]:
+    size = _count_cached_samples(program, x)
+    for select in [identity] if size is None else program.sample_groups(size):
         _statistics(program, select(grouped), over, epsilon, into=(select(mean), select(scale)))
         normalized = select(into).split(1, groups, -1)
         _normalize(program, select(grouped), select(mean), select(scale), *affine, into=normalized)
@@ -65,18 +63,38 @@ def group_norm_backward(
     """Return the gradients of GroupNorm's input, weight and bias."""
     grouped = x.split(1, groups, -1)
     into = program.allocate(x.shape)
-    grad_weight, grad_bias = _backward(
-        program,
-        gradient.split(1, groups, -1),
-        grouped,
-        (mean, scale),
-        weight and _per_channel(weight, grouped),
-        range(2, len(grouped.shape)),
-        (1, 2),
-        into.split(1, groups, -1),
-    )
+
+    def compute(select: Callable[[Tensor], Tensor]) -> tuple[Tensor, Tensor]:
+        return _backward(
+            program,
+            select(gradient).split(1, groups, -1),
+            select(grouped),
+            (select(mean), select(scale)),
+            weight and _per_channel(weight, grouped),
+            range(2, len(grouped.shape)),
+            (1, 2),
+            select(into).split(1, groups, -1),
+        )
+
+    if (size := _count_cached_samples(program, x)) is None:
+        grad_weight, grad_bias = compute(identity)
+    else:
+        grad_weight, grad_bias = (
+            program.map(identity, 0.0, into=program.allocate(x.shape[1:2])) for _ in range(2)
+        )
+        for select in program.sample_groups(size):
+            for total, part in zip((grad_weight, grad_bias), compute(select), strict=True):
+                program.update(total, add, _view(part, total.shape))
     shape = (x.shape[1],)
     return into, _view(grad_weight, shape), _view(grad_bias, shape)
+
+
+def _count_cached_samples(program: Program, x: Tensor) -> int | None:
+    """Return how many samples stay in the cache between the passes over ``x``, or None for all."""
+    if program.is_legacy or x.shape[0] != PerSample(1):
+        return None
+    count = max(1, _CACHED_FLOATS // program.max_size(numel(x.shape[1:])))
+    return count if count < program.max_batch_size else None
 
 
 def layer_norm(

@@ -18,10 +18,11 @@ CORES_PER_GPU = 32
 """The number of cores that a GPU counts as. It matters only if some hosts of a GPU run have no GPU."""
 ASSUMED_LINK_BPS = 1e9
 """The bandwidth of a host's link if it was not measured."""
-SAMPLES_PER_SENT_MODEL = 3
+SAMPLES_PER_SENT_MODEL = 5
 """Where the training was not timed, sending a model counts as this many samples (GN-LeNet at 1 Gbit/s)."""
-_SAMPLES_PER_ROUND = 10
-"""Waiting for the timekeeper costs this many samples per round. Each message costs one more."""
+_SAMPLES_PER_ROUND = 17
+_SAMPLES_PER_MESSAGE = 1.7
+"""Waiting for the timekeeper costs this many samples per round and per message."""
 _WORK_ERROR = 0.15
 """The fraction by which one job typically takes longer than estimated. A whole job then delays its host."""
 
@@ -48,7 +49,8 @@ def estimate_work(job: JobSpec) -> float:
 def estimate_split_overhead(job: JobSpec) -> float:
     """Return the time that ``job`` spends on messages, relative to its training, without timing either."""
     footprint = job.footprint
-    samples = SAMPLES_PER_SENT_MODEL * footprint.received_models + footprint.messages + _SAMPLES_PER_ROUND
+    samples = SAMPLES_PER_SENT_MODEL * footprint.received_models
+    samples += _SAMPLES_PER_MESSAGE * footprint.messages + _SAMPLES_PER_ROUND
     return samples / max(1.0, footprint.samples_per_round)
 
 

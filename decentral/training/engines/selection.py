@@ -7,7 +7,6 @@ Trials always run on the CPU, so the choice of an engine does not depend on a GP
 
 from __future__ import annotations
 
-import pickle
 import time
 import warnings
 from collections.abc import Callable, Collection, Hashable
@@ -193,13 +192,13 @@ class FastEngines:
     def _try_compiled(
         self, compiled: CompiledEngine, engine: EngineUnderTest, size: int, steps: int
     ) -> str | None:
-        """Run one comparison, unless an earlier run has passed it with the same code and the same gradient."""
+        """Run one comparison, unless an earlier run has passed it with the same code and gradient."""
         reference = self._step_reference
         compare = partial(reference.compare_training, engine, size, steps)
         if steps == 1 or reference.is_legacy or (folder := code_folder()) is None:
             return compare()
         gradient = reference.compute_sample_gradient(engine, size)
-        key = sha256(pickle.dumps((__version__, compiled, size, gradient.tobytes())))
+        key = sha256(f"{__version__} {size}".encode() + compiled.code.object_code + gradient.tobytes())
         path = folder / f"{key.hexdigest()[:32]}.passed"
         if load_entry(path) is not None:
             return None

@@ -33,6 +33,8 @@ def component(name, **settings):
         ),
         ({"algorithm": component("topk")}, "algorithm.settings.accumulate", True),
         ({"algorithm": component("localsgd")}, "algorithm.settings.weights", "equal"),
+        ({}, "run.rules", "0.4.0"),
+        ({"run": {"rules": "0.5.0"}}, "run.rules", "0.5.0"),
         ({"algorithm": component("fedavg")}, "run.legacy_models", False),
         ({"algorithm": component("my:Own")}, "run.legacy_models", True),
         ({"algorithm": component("my:Own"), "run": {"legacy_models": False}}, "run.legacy_models", False),

@@ -13,6 +13,10 @@ import torch
 from torch.nn import functional
 
 from decentral.launch.executors.cluster import ClusterExecutor
+from decentral.launch.experiment import registry
+from decentral.launch.experiment.schema import DataSettings
+from decentral.launch.plan.compose import compose_job
+from decentral.launch.trainers.local import load_task
 from decentral.tasks.images import Cifar10, Cifar100
 from decentral.training.interfaces import Sgd, size_of
 from tests.support.harness import arm, run
@@ -156,3 +160,42 @@ def test_executors_and_resumed_jobs_agree(
     assert np.isfinite(models).all()
     assert models.tobytes() == run(settings, tmp_path / "inline").models.tobytes()
     assert_resume_is_identical(settings, tmp_path, monkeypatch)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("images")
+def test_a_compiled_step_gets_the_augmented_batches_of_an_eager_one() -> None:
+    """With a learning rate of 0, the losses show only which crops and flips were drawn."""
+    losses = {}
+    for is_legacy in (False, True):
+        loaded = Cifar10(augment=True, verify=False).load()
+        loaded.is_legacy = is_legacy
+        learner = loaded.learner(np.arange(20), Sgd(lr=0.0, batch=8))
+        learner.x[:] = loaded.initial(1)
+        rng = np.random.default_rng(0)
+        values = [learner.train(1, rng), learner.train(20, rng)]
+        learner.skip(2, rng)
+        values += [learner.train(2, rng), learner.train(1, np.random.default_rng(1))]
+        values += [learner.gradient(learner.x.copy(), np.arange(5), seed)[0] for seed in (7, 8)]
+        losses[type(learner).__name__] = values
+    assert losses["AugmentedLearner"] == pytest.approx(losses["EagerLearner"], rel=2e-6)
+    assert losses["EagerLearner"][-1] != pytest.approx(losses["EagerLearner"][-2], rel=1e-4)
+
+
+@pytest.mark.usefixtures("images")
+@pytest.mark.parametrize(("rules", "engine"), [("0.4.0", "eager"), ("0.5.0", "compiled")])
+@pytest.mark.parametrize("settings", [{"augment": True}, {"model": "resnet20"}], ids=str)
+def test_the_rules_choose_the_engine(settings: dict, rules: str, engine: str) -> None:
+    data = {"name": "cifar10", "settings": {"verify": False, **settings}}
+    training = compose_job(arm(data=data, run={"rules": rules}), 1).training
+    assert load_task(training, {}).engine(training.sgd, {2}).name == engine
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("images")
+def test_an_ordinary_resnet20_passes_the_trial() -> None:
+    settings = DataSettings(
+        name="cifar10", model="tests.bench.engines:build_resnet20", settings={"verify": False}
+    )
+    loaded = registry.build("task", settings, {}).load()
+    assert loaded.engine(Sgd(lr=0.1, batch=32), {32}) == ("compiled", None)
