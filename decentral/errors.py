@@ -8,6 +8,7 @@ from __future__ import annotations
 import difflib
 import errno
 import json
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -232,6 +233,9 @@ def merge_arm_problems(problems: Mapping[str, Sequence[str]]) -> list[str]:
     return list(dict.fromkeys(merged))
 
 
+_BARE_KEY = re.compile(r"[A-Za-z0-9_.-]+")
+
+
 def format_key_path(*keys: object) -> str:
     """Join ``keys`` into a TOML key path, such as ``arm[0].train.lr``."""
     path = ""
@@ -240,7 +244,7 @@ def format_key_path(*keys: object) -> str:
             path += f"[{key}]"
         elif key != "":
             text = str(key)
-            bare = text != "" and all(c.isascii() and (c.isalnum() or c in "_-.") for c in text)
+            bare = _BARE_KEY.fullmatch(text)
             path += ("." if path else "") + (text if bare else json.dumps(text, ensure_ascii=False))
     return path
 

@@ -253,11 +253,11 @@ def list_resume_options(params: Mapping[str, Any]) -> list[str]:
     return arguments
 
 
-def load_study(params: Mapping[str, Any]) -> Study:
+def load_study(params: Mapping[str, Any], max_jobs: int | None = None) -> Study:
     """Load the experiment that the command-line options ``params`` describe.
 
     With ``--predict``, the jobs are set up to emulate only the network, without training. With ``--part
-    I/N``, the jobs are divided into N parts, and only part I is kept.
+    I/N``, the jobs are divided into N parts, and only part I is kept. For ``max_jobs``, see ``build_study``.
     """
     from decentral.launch.experiment.limits import MAX_DIGITS
     from decentral.launch.plan.study import load_study_file
@@ -272,6 +272,7 @@ def load_study(params: Mapping[str, Any]) -> Study:
         tuple(map(int, seed_texts)) or None,
         small=params.get("scale") == "small",
         trained=not params.get("predict"),
+        max_jobs=max_jobs,
     )
     if params.get("arms"):
         study = study.select_arms(params["arms"])

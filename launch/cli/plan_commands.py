@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from decentral.launch.plan.engine_choice import Engines
     from decentral.launch.plan.study import Study
 
+_MAX_CHECKED_JOBS = 300
+"""In a larger experiment, ``validate`` checks only the first seed of each arm."""
+
 
 @handle_errors()
 @with_run_options(
@@ -40,7 +43,8 @@ def validate(*, context: typer.Context, **_: Any) -> None:
     This command also checks the hosts file, but it does not start any node or connect to any host.
     """
     hosts = load_chosen_hosts(context)
-    show_plan(load_study(context.params), context.params, hosts)
+    max_jobs = _MAX_CHECKED_JOBS if hosts is None else None  # The hosts' loads depend on all jobs.
+    show_plan(load_study(context.params, max_jobs), context.params, hosts)
 
 
 def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> None:
@@ -68,7 +72,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         check_hosts,
         describe_networks,
         describe_processes,
-        plan_rows,
+        merge_rows,
         representative_jobs,
     )
     from decentral.launch.plan.privacy_checks import describe_privacy
@@ -81,7 +85,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         hosts = hosts.limit(params["cores"], params["memory"])
         check_hosts(study.jobs, hosts, params["spread"], inline=executor == "inline")
     echo(_format_title(study.experiment))
-    print_table(PLAN_HEADER, plan_rows(representative_jobs(study)))
+    print_table(PLAN_HEADER, merge_rows(study))
     echo(PLAN_LEGEND)
     if not all(run.world.synchronous for run in study.first_jobs):
         echo(
@@ -98,7 +102,10 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     engines = choose_engines(study.jobs)
     for line in describe_engines(study.jobs, engines):
         echo(line)
-    for line in (*describe_default_executor(hosts), describe_processes(study, executor)):
+    for line in (
+        *describe_default_executor(hosts),
+        describe_processes(study, executor, all_seeds=not params.get("part")),
+    ):
         echo(line)
     study = replace(study, jobs=measure_footprints(study.jobs, engines))
     inline = executor == "inline"

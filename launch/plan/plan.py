@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from itertools import groupby
 from typing import TypeAlias
 
 import numpy as np
@@ -35,6 +37,8 @@ from decentral.topology import graph_files
 
 UNKNOWN = "unknown"
 NONE = "-"
+_MAX_ROWS = 40
+_MAX_NAMED_ARMS = 6
 KINDS: tuple[tuple[str, Kind], ...] = (
     ("algorithms", "algorithm"),
     ("topologies", "topology"),
@@ -135,6 +139,19 @@ def plan_rows(jobs: Sequence[JobSpec]) -> list[list[str]]:
     return rows
 
 
+def merge_rows(study: Study) -> list[list[str]]:
+    """Return the rows of the plan table. In a large sweep, all values of an arm share one row."""
+    jobs = representative_jobs(study)
+    if len(jobs) <= _MAX_ROWS or not (variants := study.experiment.variants):
+        return plan_rows(jobs)
+    rows = []
+    for arm, group in groupby(study.first_jobs, lambda job: variants[job.arm.name].arm):
+        names, *columns = zip(*plan_rows([*group]), strict=True)
+        cells = [column[0] if len({*column}) == 1 else "varies" for column in columns]
+        rows.append([f"{arm} ({len(names)} values)", *cells])
+    return rows
+
+
 def _format_compute_time(job: JobSpec) -> str:
     """Format the job's compute time per round, for the table that summarizes the planned jobs.
 
@@ -162,7 +179,11 @@ def describe_networks(jobs: Sequence[JobSpec]) -> list[str]:
         return []
     if len(arms) == 1:
         return [f"network: {description}" for description in arms]
-    return [f"network of {', '.join(names)}: {description}" for description, names in arms.items()]
+    return [f"network of {_name_arms(names)}: {description}" for description, names in arms.items()]
+
+
+def _name_arms(names: Sequence[str]) -> str:
+    return ", ".join(names) if len(names) <= _MAX_NAMED_ARMS else f"{names[0]} and {len(names) - 1} more arms"
 
 
 def _describe_network(job: JobSpec) -> str:
@@ -196,16 +217,20 @@ def _format_count(count: int, noun: str) -> str:
     return f"{count} {noun}{'s' * (count != 1)}"
 
 
-def describe_processes(study: Study, executor: str) -> str:
-    """Describe how many jobs an experiment has, how many processes each job needs, and where nodes train."""
+def describe_processes(study: Study, executor: str, *, all_seeds: bool = False) -> str:
+    """Describe how many jobs an experiment has, how many processes each job needs, and where nodes train.
+
+    With ``all_seeds``, the jobs that ``study`` has left unchecked count too.
+    """
     if study.tuning is not None:
-        chosen = study.with_best_variants({})
+        describe = partial(describe_processes, executor=executor, all_seeds=all_seeds)
         return (
-            f"first, tuning on the validation split: {describe_processes(study.tuning, executor)}\n"
-            f"then, with the chosen values, on the test split: {describe_processes(chosen, executor)}"
+            f"first, tuning on the validation split: {describe(study.tuning)}\n"
+            f"then, with the chosen values, on the test split: {describe(study.with_best_variants({}))}"
         )
-    arms, seeds = [job.arm for job in study.first_jobs], dict.fromkeys(job.seed for job in study.jobs)
-    count = len(study.jobs)
+    arms = [job.arm for job in study.first_jobs]
+    seeds = study.experiment.seeds if all_seeds else study.seeds
+    count = len(arms) * len(seeds) if all_seeds else len(study.jobs)
     seed_text = f"seed{'s' * (len(seeds) != 1)} {', '.join(map(str, seeds))}"
     text = f"{_format_count(count, 'job')} ({_format_count(len(arms), 'arm')}, {seed_text})"
     if executor == "inline":
@@ -219,7 +244,10 @@ def describe_processes(study: Study, executor: str) -> str:
         text += f"; each job has {'up to ' * (len(kinds) > 1)}{n + server + 1 + virtual} processes"
         text += f" ({n} nodes, {'a server, ' * server}an observer{', a timekeeper' * virtual})"
     devices = dict.fromkeys(arm.train.device for arm in arms if arm.train.mode != "none")
-    return text + f"; nodes are trained on {' or '.join(map(_describe_device, devices))}" * bool(devices)
+    text += f"; nodes are trained on {' or '.join(map(_describe_device, devices))}" * bool(devices)
+    if len(seeds) > len(study.seeds):
+        text += "; only the first seed was checked (decentral run --dry-run checks all)"
+    return text
 
 
 def _describe_device(device: str) -> str:

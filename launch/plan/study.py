@@ -65,6 +65,11 @@ class Study:
             first.setdefault(job.arm.name, job)
         return list(first.values())
 
+    @property
+    def seeds(self) -> list[int]:
+        """The seeds that have jobs."""
+        return list(dict.fromkeys(job.seed for job in self.jobs))
+
     def select_arms(self, names: Sequence[str]) -> Study:
         """Return the experiment with only the named arms, whose jobs stay as they are.
 
@@ -172,6 +177,7 @@ def load_study_file(
     trained: bool = True,
     module_folder: Path | None = None,
     reimport: bool = False,
+    max_jobs: int | None = None,
 ) -> Study:
     """Load and validate an experiment file, and build its jobs.
 
@@ -182,6 +188,7 @@ def load_study_file(
         module_folder: the folder of the user's modules. The default is the folder of the experiment file.
         reimport: whether to import the user's modules again even if they are unchanged, so that they read
             their data files again.
+        max_jobs: see ``build_study``.
 
     Raises:
         ConfigError: the experiment is invalid. The error lists all problems at once.
@@ -200,7 +207,7 @@ def load_study_file(
     make_importable(draft.arms, *folders, sweep=draft.sweep, reload=reimport)
     try:
         experiment = expand_draft(draft)
-        return build_study(experiment if trained else without_training(experiment))
+        return build_study(experiment if trained else without_training(experiment), max_jobs)
     except ConfigError as error:
         if further_problems := _find_further_problems(
             error, [arm.model_dump() for arm in draft.arms], draft.sweep, trained
@@ -236,8 +243,8 @@ def without_training(experiment: Experiment) -> Experiment:
     return without_stopping(experiment.model_copy(update={"arms": arms, "tune": None}))
 
 
-def build_study(experiment: Experiment) -> Study:
-    """Build and validate the jobs of ``experiment``.
+def build_study(experiment: Experiment, max_jobs: int | None = None) -> Study:
+    """Build and validate the jobs of ``experiment``. Above ``max_jobs``, only the first seed gets its jobs.
 
     Raises:
         ConfigError: an arm is invalid. The error lists the problems of all arms, each once. For an error in
@@ -249,9 +256,11 @@ def build_study(experiment: Experiment) -> Study:
         experiment = share_compute_times(experiment, cache)
     tuning_study = None
     if experiment.tune is not None:
-        tuning_study = build_study(tuning_experiment(experiment))
+        tuning_study = build_study(tuning_experiment(experiment), max_jobs)
+    is_sampled = max_jobs is not None and len(experiment.arms) * len(experiment.seeds) > max_jobs
+    checked = experiment.model_copy(update={"seeds": experiment.seeds[:1]}) if is_sampled else experiment
     with translate_user_errors(experiment.arms):
-        check_arms(experiment.arms, lambda arm: _add_arm_jobs(arm, experiment, cache, all_jobs))
+        check_arms(experiment.arms, lambda arm: _add_arm_jobs(arm, checked, cache, all_jobs))
     jobs = _align_evaluations(all_jobs)
     arms = tuple({job.arm.name: job.arm for job in jobs}.values())
     # The target refers to the task's metric, so it has no meaning without training.

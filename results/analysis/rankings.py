@@ -14,7 +14,13 @@ import numpy as np
 from decentral.errors import join_with_and
 from decentral.results.analysis import statistics
 from decentral.results.analysis.statistics import Floats
-from decentral.results.analysis.sweeps import Trial, find_sweep_run, list_trials, list_tried_values
+from decentral.results.analysis.sweeps import (
+    Trial,
+    find_sweep_run,
+    has_hyperparameters,
+    list_trials,
+    list_tried_values,
+)
 from decentral.results.analysis.target_times import find_target, list_cut_off_arms
 from decentral.results.analysis.winners import collect_costs, is_trustworthy
 from decentral.results.reading.run_data import Run
@@ -138,8 +144,11 @@ def format_ratio(ratio: float, *, is_bound: bool) -> str:
 
 
 def describe_ranking(run: Run, goal: str) -> str:
-    """Return the verdict that ranks all arms of the map by their times to ``goal``, or "" without a map."""
-    entries = find_map_entries(run)
+    """Return the verdict that ranks all arms by their times to ``goal``, or "" without a map of scenarios.
+
+    In each scenario, an arm has its best hyperparameters, even if they are an axis of the map.
+    """
+    entries = {entry: values for entry, values in find_map_entries(run).items() if is_scenario(entry)}
     if not entries:
         return ""
     arms = dict.fromkeys(trial.arm for trial in select_trials(run, {}))
@@ -155,22 +164,27 @@ def describe_ranking(run: Run, goal: str) -> str:
     scope = "the" if len(ranked) == len(cells) else f"{len(ranked)} of the"
     verdict = (
         f"Time to {goal}, relative to the fastest arm: {join_with_and(clauses)} (geometric means over "
-        f"{scope} {len(cells)} cells of the map). {_describe_wins(run, ranked)}"
+        f"{scope} {len(cells)} scenarios). {_describe_wins(run, ranked)}"
     )
+    if has_hyperparameters(run):
+        verdict += (
+            " Each arm has its best hyperparameters in each scenario. They were chosen on the same seeds, "
+            "so use [tune] for an unbiased comparison."
+        )
     if rough := sum(any(each.is_rough for each in cell) for cell in ranked):
         verdict += (
-            f" These ratios are only rough, because the evaluations are far apart in {rough} of the cells; "
-            "set a smaller run.test_every_s."
+            f" These ratios are only rough, because the evaluations are far apart in {rough} of the "
+            "scenarios; set a smaller run.test_every_s."
         )
     return verdict
 
 
 def _describe_mean(arm: str, ratio: float, misses: int) -> str:
-    """Describe the mean ratio of an arm that missed the target with some seed in ``misses`` cells."""
+    """Describe the mean ratio of an arm that missed the target with some seed in ``misses`` scenarios."""
     if not misses:
         return f"{arm} {ratio:.2f}"
     bound = f" {format_ratio(ratio, is_bound=True)}" if 1 <= ratio < math.inf else ""
-    return f"{arm}{bound} with missed targets in {misses} {'cell' if misses == 1 else 'cells'}"
+    return f"{arm}{bound} with missed targets in {misses} {'scenario' if misses == 1 else 'scenarios'}"
 
 
 def _describe_wins(run: Run, cells: Sequence[Sequence[Standing]]) -> str:
@@ -178,6 +192,6 @@ def _describe_wins(run: Run, cells: Sequence[Sequence[Standing]]) -> str:
         return "A test of significance needs at least three seeds."
     wins = Counter(first.arm for first, *others in cells if not any(each.is_unbeaten for each in others))
     if not wins:
-        return "In no cell is one arm significantly faster than all others."
+        return "In no scenario is one arm significantly faster than all others."
     clauses = join_with_and([f"{arm} in {count}" for arm, count in wins.most_common()])
-    return f"The first arm to reach the target, with a significant lead, is {clauses} of these cells."
+    return f"The first arm to reach the target, with a significant lead, is {clauses} of these scenarios."

@@ -31,6 +31,7 @@ from decentral.results.analysis.winners import find_winners
 from decentral.results.reading.read import read_run
 from decentral.results.reading.run_data import JOB, TUNING_FOLDER, Run
 from decentral.results.reading.scenarios import (
+    CONCURRENCY_KEY,
     describe_unequal_grids,
     group_arms,
     is_scenario,
@@ -408,21 +409,27 @@ def describe_boundary_optima(run: Run) -> list[str]:
     groups = group_by_scenario(run)
     for scenario, candidates in groups.items():
         for arm, trial in find_best_trials(run, candidates).items():
-            if find_ties(run, candidates, trial):
-                continue
-            for entry, value in trial.hyperparameters.items():
-                tried = [other.values[entry] for other in candidates if other.arm == arm]
+            equally_good = [trial, *find_ties(run, candidates, trial)]
+            for key in (key.strip() for entry in trial.hyperparameters for key in entry.split(",")):
+                tried = [_read_value(run, other, key) for other in candidates if other.arm == arm]
+                value = _read_value(run, trial, key)
                 if not all(map(is_number, tried)) or len({*tried}) < 2 or min(tried) < value < max(tried):
                     continue
-                if value in _list_limits(entry, run.settings.get(trial.name, {}), tried):
+                is_tied = any(_read_value(run, other, key) != value for other in equally_good)
+                if is_tied or value in _list_limits(key, run.settings.get(trial.name, {}), tried):
                     continue
                 extreme, direction = ("largest", "larger") if value == max(tried) else ("smallest", "smaller")
                 message = (
-                    f"{arm} is best with the {extreme} {entry} that was tried, "
+                    f"{arm} is best with the {extreme} {key} that was tried, "
                     f"{format_setting(value)}: add {direction} values to the sweep"
                 )
                 warnings.setdefault(message, []).append(scenario)
     return [f"{_describe_scope(scenarios, len(groups))}{message}" for message, scenarios in warnings.items()]
+
+
+def _read_value(run: Run, trial: Trial, key: str) -> Any:
+    """Return the value of one swept key, which may share its entry with others, or None if it is unused."""
+    return run.resolved["variants"][trial.name]["values"].get(key)
 
 
 def _list_limits(entry: str, settings: Mapping[str, Any], tried: Sequence[float]) -> list[float]:
@@ -431,7 +438,7 @@ def _list_limits(entry: str, settings: Mapping[str, Any], tried: Sequence[float]
         return [1, settings["nodes"] - 1]
     if entry == "algorithm.exchanges":
         return [1, settings["train"]["local_steps"]]
-    if entry in ("fragments.count", "train.batch", "train.local_steps"):
+    if entry in ("fragments.count", "train.batch", "train.local_steps", CONCURRENCY_KEY):
         return [1]
     return [0] if min(tried) == 0 else []  # A momentum or a weight decay cannot be negative.
 

@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.patches import Rectangle
 
 from decentral.results.analysis.quantities import format_metric_value, time_label
 from decentral.results.analysis.setting_words import format_setting
@@ -264,7 +265,7 @@ def _set_up_x_axis(axes: Axes, entry: str, values: Sequence[Any]) -> list[float]
 def _plot_heat_maps(run: Run, measure: _Measure, arms: Sequence[str], entries: Sequence[str]) -> Figure:
     """Draw one heat map per arm, with the two swept settings in ``entries`` as its axes.
 
-    Each cell shows the mean of ``measure`` over seeds, and a black square marks the best cell. If one setting
+    Each cell shows the mean of ``measure`` over seeds, and a black frame marks the best cell. If one setting
     changes the problem (such as the number of nodes) rather than a hyperparameter, the best cell is marked
     for each value of that setting.
     """
@@ -283,7 +284,7 @@ def _plot_heat_maps(run: Run, measure: _Measure, arms: Sequence[str], entries: S
             cells[cell] = measure.mean(trial)
             same_scenario = [other for other in arm_trials if other.scenario == trial.scenario]
             if len(same_scenario) > 1 and trial is measure.find_best(same_scenario):
-                axes.plot(cell[1], cell[0], "s", markersize=16, mfc="none", mec="black", mew=1.4)
+                axes.add_patch(Rectangle((cell[1] - 0.48, cell[0] - 0.48), 0.96, 0.96, fill=False, lw=1.4))
         image = axes.imshow(cells, cmap=colormap, vmin=low, vmax=high, aspect="auto")
         for (row, column), value in np.ndenumerate(cells):
             fraction = (value - low) / ((high - low) or 1.0)

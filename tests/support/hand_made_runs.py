@@ -13,7 +13,7 @@ from decentral.results.reading.run_data import FIELDS, LINK_COUNTERS, Job, Metri
 
 INF = math.inf
 NAN = math.nan
-ARM_NAMES = "abcdefgh"
+ARM_NAMES = "abcdefghijkl"
 RMSE = Metric("rmse", higher_is_better=False)
 
 _ARMS = pd.CategoricalDtype(list(ARM_NAMES), ordered=True)

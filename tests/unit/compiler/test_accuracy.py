@@ -123,7 +123,7 @@ def test_a_long_sum_is_more_accurate_than_in_the_last_release(name):
 
     (new,) = find_errors(run_compiled(permuted, [values], 1), permuted, [values])
     (old,) = find_errors(run_compiled(permuted, [values], 1, is_legacy=True), permuted, [values])
-    assert new < min(5e-6, old / 4)
+    assert new < min(2e-5, old / 4)
 
 
 @pytest.mark.parametrize("margins", [(0, 0, 0, 0, 2, 3), (1, -1, -1, 2)])

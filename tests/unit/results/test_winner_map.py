@@ -9,6 +9,7 @@ from statistics import geometric_mean
 import pytest
 
 from decentral.results.analysis.rankings import rank_cell
+from decentral.results.analysis.sweeps import describe_boundary_optima
 from decentral.results.plots.winner_map import plot_winner_map
 from decentral.results.reporting.headline import build_headline, explain_headline
 from tests.support.hand_made_runs import ARM_NAMES, make_curve_run, make_network, make_table
@@ -136,7 +137,7 @@ def test_an_arm_whose_short_jobs_miss_the_target_comes_last():
         resolved["arms"].append({"name": name, "algorithm": {"name": arm}})
         curves[name] = [[0.2] * 3 if arm == "Short" else [0.2] * 20 + [0.7]] * 3
     run = make_curve_run(curves, resolved=resolved)
-    assert "fastest arm: Long 1.00 and Short with missed targets in 4 cells (" in build_headline(run)
+    assert "fastest arm: Long 1.00 and Short with missed targets in 4 scenarios (" in build_headline(run)
     texts = [text.get_text() for text in plot_winner_map(run).axes[0].texts]
     assert texts.count("missed") == 4
     assert not any("≥" in text for text in texts)
@@ -145,7 +146,7 @@ def test_an_arm_whose_short_jobs_miss_the_target_comes_last():
 def test_ratios_from_distant_evaluations_are_called_rough():
     """One arm needs up to 1 s, and the other one between 1 and 2 s, so the ratio could have any size."""
     run = make_sweep([(arm, cell, (end,) * 3) for arm, end in (("One", 1), ("Two", 2)) for cell in CELLS])
-    assert "only rough, because the evaluations are far apart in 4 of the cells" in build_headline(run)
+    assert "only rough, because the evaluations are far apart in 4 of the scenarios" in build_headline(run)
     assert [text.get_text() for text in plot_winner_map(run).axes[0].texts].count(f"≈ 2.8{TIMES}") == 4
 
 
@@ -153,7 +154,32 @@ def test_the_verdict_ranks_the_quantity_of_the_map_and_names_the_other_one(run):
     two = (divide_times(FIRST_ARM[0], SECOND_ARM[0]) * divide_times(FIRST_ARM[1], SECOND_ARM[1])) ** (1 / 3)
     assert build_headline(run) == (
         f"Time to 50 % accuracy, relative to the fastest arm: $Two$ {two:.2f} and One ≥ 1.46 with missed "
-        "targets in 1 cell (geometric means over 3 of the 4 cells of the map). The first arm to reach the "
-        "target, with a significant lead, is One in 1 and $Two$ in 1 of these cells."
+        "targets in 1 scenario (geometric means over 3 of the 4 scenarios). The first arm to reach the "
+        "target, with a significant lead, is One in 1 and $Two$ in 1 of these scenarios."
     )
     assert "best final result" in explain_headline(run)
+
+
+@pytest.mark.parametrize("rates", [[0.02, 0.1], [0.02, 0.1, 0.4]])
+def test_a_bad_learning_rate_does_not_change_the_verdict(rates):
+    """At their best rates, the arms reach the target between 9 and 10 s, and between 15 and 16 s."""
+    seconds = {"Momentum": {0.02: 10, 0.1: 14, 0.4: None}, "SGD": {0.02: 28, 0.1: 16, 0.4: 17}}
+    sweep = {"train.lr": rates, "network.straggler_factor": [1, 5]}
+    variants = [
+        (arm, {"train.lr": lr, "network.straggler_factor": factor}, [seconds[arm][lr]] * 3)
+        for arm, lr, factor in product(seconds, *sweep.values())
+    ]
+    headline = build_headline(make_sweep(variants, sweep))
+    assert f"Momentum 1.00 and SGD {(15 * 16 / (9 * 10)) ** 0.5:.2f} (geometric means over the 2 " in headline
+    assert "chosen on the same seeds" in headline
+
+
+def test_the_edge_of_a_joint_grid_is_named():
+    rows = [[lr, concurrency] for lr in (0.003, 0.01) for concurrency in (1, "all")]
+    variants = [
+        ("One", {"train.lr": lr, "network.concurrency": concurrency}, [5 if lr == 0.01 else None] * 3)
+        for lr, concurrency in rows
+    ]
+    assert describe_boundary_optima(make_sweep(variants, {"train.lr, network.concurrency": rows})) == [
+        "One is best with the largest train.lr that was tried, 0.01: add larger values to the sweep"
+    ]

@@ -195,7 +195,7 @@ def test_the_rules_choose_the_engine(settings: dict, rules: str, engine: str) ->
 @pytest.mark.usefixtures("images")
 def test_an_ordinary_resnet20_passes_the_trial() -> None:
     settings = DataSettings(
-        name="cifar10", model="tests.bench.engines:build_resnet20", settings={"verify": False}
+        name="cifar10", settings={"model": "tests.bench.engines:build_resnet20", "verify": False}
     )
     loaded = registry.build("task", settings, {}).load()
     assert loaded.engine(Sgd(lr=0.1, batch=32), {32}) == ("compiled", None)
