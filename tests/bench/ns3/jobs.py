@@ -2,6 +2,7 @@
 
 import tempfile
 import time
+from collections import defaultdict
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -26,7 +27,7 @@ def measure_job(spec, *, on_ns3, target=None):
     * ``deliveries``: the messages of an asynchronous algorithm that arrive per second.
     * ``age_s``: the mean time from the enqueuing of a message to its arrival.
     * ``age_at_slow_s``: the same from the fastest nodes to the others, if the bandwidths differ.
-    * ``to_target_s``: when the mean accuracy over the nodes first reaches ``target``.
+    * ``to_target_s``: when the mean accuracy or RMSE over the nodes first reaches ``target``.
     * ``cpu_s``: the CPU time of the whole job.
     """
     if spec.world.timeline is not None:
@@ -69,19 +70,20 @@ def summarize_traffic(links, logs, *, synchronous):
 
 
 def find_time_to_target(logs, target):
-    """Return when the mean of the nodes' latest accuracies first reaches ``target``, or None."""
-    points = [
-        (line["time_s"], node, line["test_acc"])
-        for node, log in enumerate(logs)
-        for line in log
-        if line["event"] == "evaluation"
-    ]
-    by_time = {}
-    for time_s, node, accuracy in sorted(points):
-        by_time.setdefault(time_s, {})[node] = accuracy
+    """Return when the mean of the nodes' latest accuracies or RMSEs first reaches ``target``, or None."""
+    by_time = defaultdict(dict)
+    for node, log in enumerate(logs):
+        for line in log:
+            if line["event"] != "evaluation":
+                continue
+            if "test_acc" in line:
+                shortfall = target - line["test_acc"]
+            else:
+                shortfall = float(line["test_rmse"] or "inf") - target
+            by_time[line["time_s"]][node] = shortfall
     latest = {}
-    for time_s, accuracies in by_time.items():
-        latest |= accuracies
-        if len(latest) == len(logs) and fmean(latest.values()) >= target:
+    for time_s in sorted(by_time):
+        latest |= by_time[time_s]
+        if len(latest) == len(logs) and fmean(latest.values()) <= 0:
             return time_s
     return None
