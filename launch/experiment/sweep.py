@@ -280,14 +280,13 @@ def _find_unused_keys(draft: Draft) -> Iterator[str]:
 
 
 def _find_unused_own_keys(draft: Draft) -> Iterator[str]:
-    """Yield an error message for each key in an arm's own sweep that does not apply to this arm."""
+    """Yield an error message for each entry of an arm's own sweep in which no key applies to this arm."""
     for arm, sweep, entries in zip(draft.arms, draft.sweeps, draft.own_entries, strict=True):
         for line in entries:
-            for key in split_sweep_keys(line):
-                if not _applies_to(arm, key, line, sweep[line]):
-                    path = format_key_path("sweep", key)
-                    problem = format_problem(path, sweep[line], "this arm does not use this key", "remove it")
-                    yield f'arm "{arm.name}": {problem}'
+            if not any(_applies_to(arm, key, line, sweep[line]) for key in split_sweep_keys(line)):
+                path = format_key_path("sweep", line)
+                problem = format_problem(path, sweep[line], "this arm does not use this key", "remove it")
+                yield f'arm "{arm.name}": {problem}'
 
 
 def _find_tuning_problems(draft: Draft) -> Iterator[str]:
