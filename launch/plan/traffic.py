@@ -16,6 +16,7 @@ SAMPLED_FRAGMENTS = 4
 MAX_EMULATED_BYTES = 2 * 10**8
 """If all nodes' models together are larger than this, emulating rounds is too slow for an estimate."""
 _measured: WeakKeyDictionary[WorldSpec, RoundTraffic | None] = WeakKeyDictionary()
+_calculated: WeakKeyDictionary[WorldSpec, RoundTraffic | None] = WeakKeyDictionary()
 
 
 def estimate_traffic(job: JobSpec, *, required: bool = False) -> RoundTraffic | None:
@@ -24,8 +25,10 @@ def estimate_traffic(job: JobSpec, *, required: bool = False) -> RoundTraffic | 
     If the traffic cannot be calculated, a few rounds are emulated. This is slow with large models and with
     PyTorch functions, so it is then done only if ``required`` is true.
     """
-    if not must_measure_traffic(job):
-        return calculate_traffic(job)
+    if job.world not in _calculated and not must_measure_traffic(job):
+        _calculated[job.world] = calculate_traffic(job)
+    if job.world in _calculated:
+        return _calculated[job.world]
     is_slow = job.world.uses_torch or job.arm.nodes * job.world.outline.model_bytes > MAX_EMULATED_BYTES
     return None if is_slow and not required else _measure_traffic(job)
 

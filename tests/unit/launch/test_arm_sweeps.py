@@ -71,8 +71,8 @@ def test_the_plan_merges_learning_rates_and_tells_scenarios_apart() -> None:
 def test_an_arm_replaces_a_shared_entry_of_which_it_uses_only_some_keys() -> None:
     entry = '"train.batch, fragments.count"'
     mosaic = '[[arm]]\nname = "C"\nalgorithm = "mosaic"\ntrain.lr = 0.1\n'
-    text = f"{EXPERIMENT}sweep.{entry} = [[3, 2]]\n{mosaic}[sweep]\n{entry} = [[1, 2]]\n"
-    assert [arm.train.batch for arm in expand(text).arms] == [1, 1, 3, 3, 1]
+    text = f"{EXPERIMENT}sweep.{entry} = [[3, 2], [4, 2]]\n{mosaic}[sweep]\n{entry} = [[1, 2], [2, 4]]\n"
+    assert [arm.train.batch for arm in expand(text).arms] == [1, 1, 2, 2, 3, 3, 4, 4, 1, 2]
 
 
 def test_the_resolved_sweep_is_the_sorted_union() -> None:

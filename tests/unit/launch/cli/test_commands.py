@@ -245,10 +245,18 @@ class TestPlan:
         rows = plan.plan_rows(load_study_file(tiny, overrides).first_jobs)
         assert [row[plan.PLAN_HEADER.index("compute")] for row in rows] == [text, text]
 
+    @pytest.mark.slow
+    def test_the_plan_of_a_large_sweep_is_short_and_counts_all_jobs(self) -> None:
+        result = cli("validate", "winner_map")
+        assert result.exit_code == 0
+        assert sum(len(line) // 120 + 1 for line in result.output.splitlines()) <= 80
+        assert f"{5 * 4 * 3 * 8 * 2} jobs" in result.output
+        assert "only the first seed was checked" in result.output
+
     @pytest.mark.slow_repeats
     @pytest.mark.parametrize(
         "name",
-        mark_exhaustive(built_in_experiments(), except_for=built_in_experiments().keys() - {"winner_map"}),
+        mark_exhaustive(built_in_experiments(), except_for=built_in_experiments().keys() - {"winner_map", "winner_map_limited"}),
     )
     def test_built_in_experiments_are_valid(
         self, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
