@@ -83,7 +83,7 @@ def _derive_transforms(size: int) -> _Transforms:
         """Return the coefficients of the product of all (x - root), from the constant upward."""
         terms = [Fraction(1)] + [Fraction(0)] * len(points)
         for root in roots:
-            terms = [lower - root * term for lower, term in zip([0, *terms], terms, strict=False)]
+            terms = [lower - root * term for lower, term in zip([Fraction(0), *terms], terms, strict=False)]
         return tuple(map(float, terms))
 
     others = [[q for q in points if q != p] for p in points]
@@ -246,13 +246,13 @@ def _transform_kernel(
             tile = kernel.at(advance(outer, channels, channel))
             for j in kernel.loop(count):
                 column = [tile.read(source, j * read[1] + i * read[0], lanes) for i in range(count)]
-                for i, value in enumerate(_multiply(kernel, matrix, column)):
-                    tile.write(value, scratch, (j + i * count) * lanes, lanes)
+                for place, value in enumerate(_multiply(kernel, matrix, column)):
+                    tile.write(value, scratch, (j + place * count) * lanes, lanes)
             for i in kernel.loop(len(matrix)):
                 row = [tile.read(scratch, (i * count + j) * lanes, lanes) for j in range(count)]
-                for j, value in enumerate(_multiply(kernel, matrix, row)):
+                for place, value in enumerate(_multiply(kernel, matrix, row)):
                     total = value + tile.read(bias, 0, lanes) if len(kernel.dtypes) > bias else value
-                    tile.write(total, result, i * written[0] + j * written[1], lanes)
+                    tile.write(total, result, i * written[0] + place * written[1], lanes)
 
 
 def _multiply(kernel: Kernel, matrix: Matrix, vector: Sequence[Value]) -> Iterator[Value]:

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from itertools import count
 from math import prod
 from typing import Any, NamedTuple, TypeAlias
 
@@ -135,7 +134,9 @@ class Reference:
         """Return the weights and the optimizer state after a matching step, or the last difference."""
         attempts = _ATTEMPTS
         chosen = positions
-        for attempt in count(1):
+        attempt = 0
+        while True:
+            attempt += 1
             batch = self.samples.inputs[chosen], self.samples.labels[chosen]
             new_x, new_state = x.copy(), state.copy()
             uses_float64 = attempt >= _ATTEMPTS and not self.is_legacy
@@ -148,11 +149,10 @@ class Reference:
             if attempt == 1 and difference.may_be_flips and not self.is_legacy:
                 attempts = _FLIP_ATTEMPTS
             if attempt == attempts:
-                break
+                return difference.text
             if attempts == _FLIP_ATTEMPTS:
                 few = rng.permutation(positions)[:_FLIP_SAMPLES]
                 chosen = rng.permutation(np.resize(few, len(positions)))
-        return difference.text
 
     def compare_outputs(self, outputs: Callable[[FloatArray, AnyArray], FloatArray], size: int) -> str | None:
         """Check that a faster implementation of the forward pass gives the same outputs as PyTorch.

@@ -256,7 +256,10 @@ class TestPlan:
     @pytest.mark.slow_repeats
     @pytest.mark.parametrize(
         "name",
-        mark_exhaustive(built_in_experiments(), except_for=built_in_experiments().keys() - {"winner_map", "winner_map_limited"}),
+        mark_exhaustive(
+            built_in_experiments(),
+            except_for=built_in_experiments().keys() - {"winner_map", "winner_map_limited"},
+        ),
     )
     def test_built_in_experiments_are_valid(
         self, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
