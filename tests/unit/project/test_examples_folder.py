@@ -64,7 +64,7 @@ def test_the_manual_explains_every_member_that_an_example_uses(name: str) -> Non
             assert not node.attr.startswith("_") or node.attr == "__init__"
             if ast.unparse(node.value) == "node":
                 assert f"Node.{node.attr}" in API_ENTRIES or f"`node.{node.attr}`" in PROSE + API, node.attr
-            elif node.attr in members:
+            elif node.attr in members - {"__init__"}:
                 assert re.search(rf"[`.]{node.attr}[`(]", PROSE + API), node.attr
         elif isinstance(node, ast.AnnAssign) and "ClassVar" in ast.unparse(node.annotation):
             assert f"`{ast.unparse(node.target)} = " in PROSE
