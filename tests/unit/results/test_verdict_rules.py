@@ -350,9 +350,14 @@ def test_best_trial_is_the_first_with_the_best_result_over_all_seeds(settings, b
     ],
 )
 def test_best_value_at_an_edge_is_reported_if_the_sweep_can_go_on(key, tried, best, advice, monkeypatch):
-    trials = [make_trial([value == best] * 2, values={key: value}) for value in tried]
+    trials = [
+        replace(make_trial([value == best] * 2, values={key: value}), name=f"{value}") for value in tried
+    ]
+    run = make_sweep()
+    run.settings = {trial.name: run.settings["a"] for trial in trials}
+    run.resolved = {"variants": {trial.name: {"values": trial.values} for trial in trials}}
     monkeypatch.setattr(sweeps, "group_by_scenario", lambda run: {"": trials})
-    warnings = sweeps.describe_boundary_optima(make_sweep())
+    warnings = sweeps.describe_boundary_optima(run)
     assert [text.partition(": ")[2].removesuffix(" to the sweep") for text in warnings] == advice
 
 

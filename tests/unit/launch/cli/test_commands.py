@@ -258,7 +258,7 @@ class TestPlan:
         "name",
         mark_exhaustive(
             built_in_experiments(),
-            except_for=built_in_experiments().keys() - {"winner_map", "winner_map_limited"},
+            except_for=built_in_experiments().keys() - {"winner_map", "winners/limited"},
         ),
     )
     def test_built_in_experiments_are_valid(

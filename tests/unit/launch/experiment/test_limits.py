@@ -153,7 +153,7 @@ def test_huge_numbers_in_flags_are_refused(tmp_path: Path, flag: str, prefix: st
 
 
 def test_running_out_of_memory_gives_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(plan_commands, "load_study", lambda _: bytes(2**62))
+    monkeypatch.setattr(plan_commands, "load_study", lambda *_: bytes(2**62))
     result = CliRunner().invoke(cli.app, ["validate"])
     assert result.exit_code == 3
     assert "out of memory" in result.output
