@@ -337,9 +337,8 @@ def select_hyperparameters(run: Run, *, per_scenario: bool = False) -> Selection
             result = f"{quantity.title} {quantity.format_value(trial.mean)}"
             if run.stopped_jobs:
                 result = f"target reached with {np.isfinite(trial.times).sum()} of {trial.seeds} seeds"
-            lines.append(
-                f"chosen on the validation split: {arm} with {format_assignments(trial.values)} ({result})"
-            )
+            choice = format_choice(run, trial, trial.values)
+            lines.append(f"chosen on the validation split: {arm} with {choice} ({result})")
     if per_scenario:
         lines = [
             f"chosen on the validation split: hyperparameters for {len(groups)} scenarios (see the report)"
@@ -384,6 +383,13 @@ def _explain_failed_tuning(run: Run, failed: Sequence[Trial], scenario: str) -> 
 def format_assignments(values: Mapping[str, Any]) -> str:
     """Format the values of several sweep entries, as in ``train.lr = 0.1, nodes = 16``."""
     return ", ".join(format_assignment(entry, value) for entry, value in values.items() if value is not None)
+
+
+def format_choice(run: Run, trial: Trial, values: Mapping[str, Any]) -> str:
+    """Format some swept ``values`` of ``trial``, without the keys of an entry that its arm does not use."""
+    used = run.resolved["variants"][trial.name]["values"]
+    entries = [", ".join(key for key in map(str.strip, entry.split(",")) if key in used) for entry in values]
+    return format_assignments(dict(zip(entries, values.values(), strict=True)))
 
 
 def format_assignment(entry: str, value: Any) -> str:

@@ -29,7 +29,7 @@ from decentral.results.analysis.sweeps import (
     find_significant_winner,
     find_sweep_run,
     find_ties,
-    format_assignments,
+    format_choice,
     group_by_scenario,
     has_hyperparameters,
 )
@@ -359,7 +359,7 @@ def _describe_sweep(run: Run) -> str:
             "the table marks them all."
         )
     clauses = {
-        scenario: _describe_hyperparameters(find_best_trials(run, candidates))
+        scenario: _describe_hyperparameters(run, find_best_trials(run, candidates))
         if has_hyperparameters(run)
         else _describe_winner(find_significant_winner(run, candidates))
         for scenario, candidates in groups.items()
@@ -388,9 +388,9 @@ def _summarize_scenarios(run: Run, groups: Sequence[Sequence[Trial]]) -> str:
     return sentence
 
 
-def _describe_hyperparameters(trials: Mapping[str, Trial]) -> str:
+def _describe_hyperparameters(run: Run, trials: Mapping[str, Trial]) -> str:
     """Return the clause that lists the best hyperparameters, such as ``, for every arm: train.lr = 0.1``."""
-    text_by_arm = {arm: format_assignments(trial.hyperparameters) for arm, trial in trials.items()}
+    text_by_arm = {arm: format_choice(run, trial, trial.hyperparameters) for arm, trial in trials.items()}
     if len(text_by_arm) > 1 and len({*text_by_arm.values()}) == 1:
         return f", for every arm: {next(iter(text_by_arm.values()))}"
     return ": " + (

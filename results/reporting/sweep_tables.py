@@ -30,7 +30,7 @@ from decentral.results.analysis.sweeps import (
     find_ties,
     find_tuning_run,
     format_assignment,
-    format_assignments,
+    format_choice,
     format_swept_value,
     group_by_scenario,
     has_hyperparameters,
@@ -224,7 +224,9 @@ def build_tuning_section(run: Run) -> Section | None:
         table = _build_choice_table(run, tuning)
     else:
         trials = choose_trials(tuning, list_trials(tuning)).values()
-        chosen = "; ".join(f"{trial.arm} with {format_assignments(trial.values)}" for trial in trials)
+        chosen = "; ".join(
+            f"{trial.arm} with {format_choice(tuning, trial, trial.values)}" for trial in trials
+        )
         choices = f"The chosen values are: {chosen}."
         table = build_sweep_table(tuning)
     seeds = ", ".join(map(str, run.resolved["seeds"]))
@@ -252,5 +254,5 @@ def _build_choice_table(run: Run, tuning: Run) -> Table:
     cells = {}
     for trial in list_trials(run):
         chosen = replace(trial, values=read_swept_values(with_all_entries, trial.name))
-        cells[trial] = Cell(format_assignments(chosen.hyperparameters) or DASH)
+        cells[trial] = Cell(format_choice(run, trial, chosen.hyperparameters) or DASH)
     return _arrange_cells(run, cells)

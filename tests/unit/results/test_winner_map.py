@@ -9,7 +9,7 @@ from statistics import geometric_mean
 import pytest
 
 from decentral.results.analysis.rankings import rank_cell
-from decentral.results.analysis.sweeps import describe_boundary_optima
+from decentral.results.analysis.sweeps import describe_boundary_optima, select_hyperparameters
 from decentral.results.plots.winner_map import plot_winner_map
 from decentral.results.reporting.headline import build_headline, explain_headline
 from tests.support.hand_made_runs import ARM_NAMES, make_curve_run, make_network, make_table
@@ -172,6 +172,13 @@ def test_a_bad_learning_rate_does_not_change_the_verdict(rates):
     headline = build_headline(make_sweep(variants, sweep))
     assert f"Momentum 1.00 and SGD {(15 * 16 / (9 * 10)) ** 0.5:.2f} (geometric means over the 2 " in headline
     assert "chosen on the same seeds" in headline
+
+
+def test_a_choice_names_only_the_keys_that_the_arm_uses():
+    entry = "train.local_steps, algorithm.recipients, topology.degree"
+    variants = [("One", {"train.local_steps": steps, "topology.degree": 3}, [steps] * 3) for steps in (2, 4)]
+    run = make_sweep(variants, {entry: [[2, 1, 3], [4, 1, 3]]})
+    assert "One with local_steps = 2, degree = 3 (" in select_hyperparameters(run).lines[0]
 
 
 def test_the_edge_of_a_joint_grid_is_named():
