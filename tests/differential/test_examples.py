@@ -269,7 +269,7 @@ def test_rounds_take_the_time_of_their_gradients_and_losses(inline: Any) -> None
     assert times.pop("dfedsam") == pytest.approx([2] * 8)
     assert times.pop("cross_gradient") == pytest.approx([1 + 4] * 8)  # Node 0 has four neighbors.
     assert times.pop("pens") == pytest.approx([1 + 4 / 3 / 3] * 5 + [1] * 3)
-    assert [*times.values()] == [pytest.approx([1] * 8)] * 6
+    assert [*times.values()] == [pytest.approx([1] * 8)] * 7
 
 
 def test_quantized_models_have_one_byte_per_parameter_and_a_scale(inline: Any) -> None:
