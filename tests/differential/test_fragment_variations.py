@@ -2,6 +2,7 @@
 
 import re
 from contextlib import closing
+from textwrap import indent
 
 import numpy as np
 import pytest
@@ -64,6 +65,36 @@ def test_the_loops_of_the_guide_are_the_built_in_algorithms(name, tmp_path, monk
     shown = run(make_arm(f"loops_{name}:{name}", {}, is_mosaic=name == "Mosaic"), tmp_path / "shown")
     built_in = run(make_arm(name.lower(), {}, is_mosaic=name == "Mosaic"), tmp_path / "built in")
     assert read_results(shown) == read_results(built_in)
+
+
+@pytest.mark.slow
+def test_the_changes_that_the_guide_shows_work_in_its_loop(tmp_path, monkeypatch):
+    guide = (ROOT / "docs/guides/fragments.md").read_text(encoding="utf-8")
+    loops, layers, growing, keep_head, encode, decode = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
+    choose = "        fragments = node.fragments(self.fragmenter)\n"
+    update = "            node.update(average, node.inqueue.take_latest(), fragments)\n"
+    receive = "            received = node.inqueue.take_latest()\n"
+    quantized = loops.replace(update, receive + indent(decode, " " * 12))
+    quantized = quantized.replace("(j, node.message(t, k, fragments))", "(j, encode(node, t, k, fragments))")
+    quantized += f"def encode(node, t, k, fragments):\n{indent(encode, '    ')}    return message\n"
+    sources = {
+        "plain": loops,
+        "layers": loops.replace(choose, indent(layers, " " * 8)),
+        "growing": loops.replace(choose, indent(growing, " " * 8)),
+        "head": loops.replace(update, receive + indent(keep_head, " " * 12)),
+        "quantized": quantized,
+    }
+    tables = {"data": {"name": "digits"}, "network": {"name": "star"}, "run": {"max_rounds": 3}}
+    models = {}
+    for name, source in sources.items():
+        (tmp_path / f"shown_{name}.py").write_text(f"import dataclasses\nimport numpy as np\n{source}")
+    monkeypatch.syspath_prepend(tmp_path)
+    for name in sources:
+        settings = make_arm(f"shown_{name}:DivShare", {}, is_mosaic=False, **tables)
+        models[name] = run(settings, tmp_path / name).models
+    assert len({each.tobytes() for each in models.values()}) == len(sources)
+    assert np.isfinite([*models.values()]).all()
+    assert models["quantized"] == pytest.approx(models["plain"], abs=0.05)
 
 
 @pytest.mark.slow

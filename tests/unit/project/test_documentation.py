@@ -45,11 +45,12 @@ PAGES_WITH_EXAMPLES = [
     for page in PAGES
     if re.search(r"```(python|toml)", (ROOT / page).read_text(encoding="utf-8"))
     and page != "docs/tutorial.md"  # tests/e2e/test_tutorial.py runs its examples
-    # The examples of these pages are run: those of the first two below, the others in tests/e2e.
+    # The examples of these pages are run: those of the first two below, the others in other folders.
     and page
     not in (
         "docs/guides/conditions.md",
         "docs/guides/mobility.md",
+        "docs/guides/fragments.md",
         "docs/guides/python.md",
         "docs/guides/trackers.md",
     )

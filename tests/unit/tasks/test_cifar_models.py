@@ -17,6 +17,7 @@ from decentral.launch.experiment import registry
 from decentral.launch.experiment.schema import DataSettings
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.trainers.local import load_task
+from decentral.tasks.custom import image_model
 from decentral.tasks.images import Cifar10, Cifar100
 from decentral.training.interfaces import Sgd, size_of
 from tests.support.harness import arm, run
@@ -198,4 +199,5 @@ def test_an_ordinary_resnet20_passes_the_trial() -> None:
         name="cifar10", settings={"model": "tests.bench.engines:build_resnet20", "verify": False}
     )
     loaded = registry.build("task", settings, {}).load()
+    image_model._define_task.cache_clear()  # The cached task keeps the dataset's files open.
     assert loaded.engine(Sgd(lr=0.1, batch=32), {32}) == ("compiled", None)
