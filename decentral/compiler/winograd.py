@@ -221,7 +221,7 @@ def _allocate_planes(program: Program, side: int, shape: Shape) -> Tensor:
 def _transform(
     program: Program, matrix: Matrix, tiles: Tensor, *, into: Tensor | None = None, bias: Tensor | None = None
 ) -> Tensor:
-    """Return M t M^T + ``bias`` for each tile t, which lies in the first two axes of ``tiles``."""
+    """Return M t M^T + ``bias`` for each tile t, which is in the first two axes of ``tiles``."""
     shape = tiles.shape[2:]
     into = into or _allocate_planes(program, len(matrix), shape)
     lanes = program.registers.lanes

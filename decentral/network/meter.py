@@ -11,7 +11,7 @@ _NO_TRAFFIC = Totals(0, 0, 0, 0)
 
 
 class LinkMeter(Stateful):
-    """Holds the arrival times and the traffic per peer of every node, until the node is told."""
+    """Holds the arrival times and the traffic per peer of every node, until the node receives them."""
 
     def __init__(self) -> None:
         self._arrivals_ns: dict[int, list[int]] = {}
