@@ -154,7 +154,7 @@ def summarize_curves(run: Run) -> pd.DataFrame:
     table = metrics.aggregate_nodes(run, rows[rows["point"] > 0], [*JOB, "point"])
     jobs = table[table["complete"]].groupby(JOB, observed=True)
     finals = metrics.aggregate_nodes(run, metrics.select_final_rows(run.evaluations), JOB)
-    values = pd.concat([rows.set_index(JOB)["node_avg"] for rows in (table, finals)])
+    values = pd.concat([rows[[*JOB, "node_avg"]] for rows in (table, finals)]).set_index(JOB)["node_avg"]
     best = values.groupby(JOB, observed=True).agg("min" if run.metric.higher_is_better is False else "max")
     last = jobs.tail(LAST_EVALUATIONS).groupby(JOB, observed=True)["node_avg"]
     return pd.DataFrame(

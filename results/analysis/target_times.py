@@ -99,9 +99,9 @@ def find_evaluation_subset(run: Run) -> tuple[int, int] | None:
     If the arms differ, the result describes the smallest subset.
     """
     rows = run.evaluations
-    subsets = rows[~rows["final"]].groupby(NODE, observed=True)["samples"].min()
-    splits = rows[rows["final"]].groupby(NODE, observed=True)["samples"].max()
-    sizes = pd.DataFrame({"subset": subsets, "split": splits}).query("subset < split").astype(int)
+    rows = rows.assign(subset=rows["samples"].mask(rows["final"]), split=rows["samples"].where(rows["final"]))
+    sizes = rows.groupby(NODE, observed=True).agg({"subset": "min", "split": "max"})
+    sizes = sizes.query("subset < split").astype(int)
     return min(zip(sizes["subset"], sizes["split"], strict=True), default=None)
 
 

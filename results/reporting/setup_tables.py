@@ -225,7 +225,8 @@ def _describe_uplinks(run: Run, arm: str) -> str:
     seeds = len({seed for name, seed in run.network.headers if name == arm})
     table = summarize_utilization(run)
     parts = []
-    for _, row in table[table["arm"] == arm].iterrows():
+    # If the table is empty, == fails in pandas 3.1 for the arms after the first 128.
+    for _, row in table[table["arm"].isin([arm])].iterrows():
         name = "" if row["rate_class"] == UNIFORM else f"{row['rate_class']} "
         count = row["nodes"] / max(1, seeds)
         nodes = "node" if count == 1 else "nodes"

@@ -618,8 +618,10 @@ def build_privacy_table(run: Run) -> Table | None:
 
     The result is None if the run has neither privacy attacks nor privacy noise.
     """
-    leakage, guarantee_by_arm = average_leakage(run), describe_guarantees(run)
-    arms = [arm for arm in run.arms if arm in guarantee_by_arm or (leakage["arm"] == arm).any()]
+    leakage = average_leakage(run)
+    guarantee_by_arm = describe_guarantees(run)
+    attacked = set(leakage["arm"])
+    arms = [arm for arm in run.arms if arm in guarantee_by_arm or arm in attacked]
     if not arms:
         return None
     columns, formats = {"arm": arms}, build_quantities(run.metric)
