@@ -91,6 +91,7 @@ nav:
           - results/full-length.md
           - results/theory.md
       - Studies:
+          - results/winners.md
           - results/studies.md
           - results/compression.md
           - results/churn.md

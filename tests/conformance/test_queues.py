@@ -103,7 +103,7 @@ def test_short_gaps_in_a_trace_do_not_restart_a_message(algorithm, tmp_path):
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_fragments_at_slow_nodes_are_as_old_as_on_linux():
-    """In this cell of winner_map, Linux gives DivShare no lead over Mosaic."""
+    """In this scenario, Linux gives DivShare no lead over Mosaic."""
     study = load_study_file(ROOT / "tests/bench/ns3/trained.toml", ())
     jobs = [job for job in study.jobs if job.arm.name.startswith("DivShare")][:3]
     assert [(job.seed, job.arm.compute.slow_factor) for job in jobs] == [(1, 1), (2, 1), (3, 1)]

@@ -84,6 +84,6 @@ def find_time_to_target(logs, target):
     latest = {}
     for time_s in sorted(by_time):
         latest |= by_time[time_s]
-        if len(latest) == len(logs) and fmean(latest.values()) <= 0:
+        if len(latest) == len(logs) and fmean(latest.values()) <= 1e-9:  # The mean may equal the target.
             return time_s
     return None

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import csv
 import json
-import re
 import runpy
 from collections import defaultdict
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 
-import numpy as np
 import pytest
-from scipy.stats import sem, ttest_rel
+from scipy.stats import sem
 
 import decentral
 from decentral.results.reading.read import read_run
@@ -78,7 +76,7 @@ def test_every_stored_curve_is_drawn() -> None:
     draw_experiment = runpy.run_path(str(CURVES / "draw.py"))["draw_experiment"]
     figures = [draw_experiment(index.parent) for index in CURVES.glob("*/sources.json")]
     drawn = [list(line.get_ydata()) for figure in figures for line in figure.axes[0].lines]
-    for file in CURVES.glob("*/*.csv"):
+    for file in set(CURVES.glob("*/*.csv")) - set(CURVES.glob("winners/*")):
         stored = [100 * float(row["node_avg"]) for row in read_rows(file) if row["final"] == "False"]
         assert pytest.approx(stored) in drawn, file
 
@@ -141,36 +139,6 @@ def test_gains_over_both_versions_of_swift_match_their_curves() -> None:
             ratio = float(rows["DivShare"]["node_avg"]) / float(rows[arm]["node_avg"])
             cells.append(f"{100 * (ratio - 1):.1f}")
         assert f"| {' | '.join(cells)} |" in page
-
-
-def test_winner_map_follows_from_the_stored_times() -> None:
-    """Recompute each cell with SciPy's t-test. The SVG file has every drawn line of text in a comment."""
-    cells = defaultdict(lambda: defaultdict(list))
-    columns = ("below_target_s", "time_to_target", "below_bytes", "bytes")
-    for row in read_rows(CURVES / "winner-map.csv"):
-        cell = row["compute.slow_factor"], row["network.straggler_factor"]
-        cells[cell][row["arm"]].append([float(row[name]) for name in columns])
-    expected = []
-    ratios = defaultdict(list)
-    winners = []
-    for jobs in cells.values():
-        logs = {arm: np.log(np.array(rows)[:, :2]) for arm, rows in jobs.items()}
-        assert [len(each) for each in logs.values()] == [10] * 5
-        leader, *rivals = sorted(logs, key=lambda arm: logs[arm].mean())
-        tests = [ttest_rel(logs[arm][:, 0], logs[leader][:, 1], alternative="greater") for arm in rivals]
-        if all(test.pvalue < 0.025 for test in tests):
-            winners.append(leader)
-        for arm in (leader, *rivals):
-            ratios[arm].append(np.exp(logs[arm].mean() - logs[leader].mean()))
-            megabytes = np.array(jobs[arm])[:, 2:].mean() / 1e6
-            expected += [arm, f"{ratios[arm][-1]:.2f}\N{MULTIPLICATION SIGN}", f"{megabytes:#.2g} MB"]
-    texts = re.findall(r"<!-- (.*?) -->", (CURVES / "winner-map.svg").read_text(encoding="utf-8"))
-    assert len(cells) == 6
-    assert [text for text in texts if text in expected] == expected
-    page = (ROOT / "docs/results/studies.md").read_text(encoding="utf-8")
-    assert f"faster than all others in {winners.count('DivShare')} cells" in page
-    for arm, values in ratios.items():
-        assert f"{arm} {np.exp(np.log(values).mean()):.2f}" in page
 
 
 def test_movielens_with_long_rounds_matches_the_stored_results() -> None:

@@ -250,7 +250,7 @@ class TestPlan:
         result = cli("validate", "winner_map")
         assert result.exit_code == 0
         assert sum(len(line) // 120 + 1 for line in result.output.splitlines()) <= 80
-        assert f"{5 * 6 * 6 * 2} jobs" in result.output
+        assert f"{5 * 4 * 3 * 6 * 2} jobs" in result.output
         assert "only the first seed was checked" in result.output
 
     @pytest.mark.slow_repeats
@@ -258,7 +258,7 @@ class TestPlan:
         "name",
         mark_exhaustive(
             built_in_experiments(),
-            except_for=built_in_experiments().keys() - {"winner_map"},
+            except_for=[name for name in built_in_experiments() if not name.startswith("winner")],
         ),
     )
     def test_built_in_experiments_are_valid(
