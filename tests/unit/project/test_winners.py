@@ -106,9 +106,10 @@ def test_the_checks_keep_as_many_orders_as_the_page_says(check):
     checked = {}
     original = {}
     for cell, jobs in read_jobs(check).items():
-        checked[cell] = geometric_mean(job["time_to_target"] for job in jobs)
+        checked[cell] = geometric_mean(job.get("time_to_target", np.inf) for job in jobs)
         same_seeds = read_jobs(check.partition("-")[0])[cell][: len(jobs)]
         original[cell] = geometric_mean(job["time_to_target"] for job in same_seeds)
+    assert len(checked) == len(ARMS) * (2 if "ns3" in check else 4)
     pairs = [(a, b) for a, b in permutations(checked, 2) if a[0] == b[0] and 1.2 * original[a] < original[b]]
     kept = sum(checked[a] < checked[b] for a, b in pairs)
     (row,) = (line for line in PAGE.splitlines() if f"/{check}.csv" in line)
@@ -146,3 +147,15 @@ def test_the_counterexamples_have_their_stated_winners(name, winner):
         times[row["arm"]].append(float(row["time_to_target"]))
     assert list(times) == [arm.name for arm in read_experiment(file.with_suffix(".toml")).arms]
     assert min(times, key=lambda arm: fmean(times[arm])).startswith(winner)
+
+
+@pytest.mark.parametrize("name", DATASETS)
+def test_divshare_is_usually_the_fastest_and_sends_more(name):
+    wins = 0
+    sends_more = 0
+    for scenario in SCENARIOS:
+        wins += min(ARMS, key=read_times(name, scenario).get) == "DivShare"
+        sent = {arm: fmean(read_values(name, scenario, arm, "bytes")) for arm in ARMS}
+        sends_more += sent["DivShare"] > max(sent["AD-PSGD"], sent["EL"], sent["Mosaic"])
+    assert wins >= 3
+    assert sends_more >= 3
