@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from pathlib import Path
 from statistics import geometric_mean
 from typing import NamedTuple
@@ -22,8 +21,6 @@ DATASETS = {
     "iid": ("IID digits", "90 % accuracy"),
     "movielens": ("MovieLens", "RMSE 1.25"),
 }
-LIMITED = ("digits", "movielens")
-"""The datasets that also ran with a limit on traffic."""
 SCENARIOS = {(1, 1): "Equal nodes", (1, 10): "Slow links", (4, 1): "Slow processors", (4, 10): "Both slow"}
 ARMS = ("DivShare", "AD-PSGD", "SWIFT", "EL", "Mosaic")
 PALE = 0.35
@@ -75,10 +72,8 @@ def draw_winners() -> Figure:
     rows = np.array(panels).reshape(len(DATASETS), len(SCENARIOS))
     for row, (name, (title, target)) in zip(rows, DATASETS.items(), strict=True):
         for axes, scenario in zip(row, SCENARIOS, strict=True):
-            offset = 0.21 if name in LIMITED else 0.0
-            draw_bars(axes, read_results(name, scenario), -offset, 1.0)
-            if name in LIMITED:
-                draw_bars(axes, read_results(f"{name}-limited", scenario), offset, PALE)
+            draw_bars(axes, read_results(name, scenario), -0.21, 1.0)
+            draw_bars(axes, read_results(f"{name}-limited", scenario), 0.21, PALE)
         longest_s = max(axes.dataLim.x1 for axes in row)
         for axes in row:
             axes.set(xlim=(0, 1.25 * longest_s), ylim=(len(ARMS) - 0.5, -0.5), xticks=[], yticks=[])
@@ -98,11 +93,10 @@ def draw_winners() -> Figure:
     return figure
 
 
-def print_table(names: Iterable[str], suffix: str) -> None:
-    """Print the times and the traffic of the named datasets as a Markdown table."""
+def print_table(suffix: str) -> None:
+    """Print the times and the traffic of all datasets as a Markdown table."""
     print(f"\n| Dataset | Scenario | {' | '.join(ARMS)} |\n{'|---' * (2 + len(ARMS))}|")
-    for name in names:
-        title, _ = DATASETS[name]
+    for name, (title, _) in DATASETS.items():
         for number, (scenario, description) in enumerate(SCENARIOS.items()):
             cells = ["" if number else title, description]
             for each in read_results(name + suffix, scenario):
@@ -113,5 +107,5 @@ def print_table(names: Iterable[str], suffix: str) -> None:
 
 if __name__ == "__main__":
     FOLDER.with_suffix(".svg").write_bytes(encode_figure(draw_winners(), "svg"))
-    print_table(DATASETS, "")
-    print_table(LIMITED, "-limited")
+    print_table("")
+    print_table("-limited")

@@ -24,6 +24,7 @@ EXPERIMENTS = {
     "digits": "winner_map",
     "digits-limited": "winners/limited",
     "iid": "winners/iid",
+    "iid-limited": "winners/iid_limited",
     "movielens": "winners/movielens",
     "movielens-limited": "winners/movielens_limited",
 }
@@ -96,8 +97,7 @@ def test_the_figure_follows_from_the_stored_jobs():
     drawn = re.findall(r"<!-- ([\d.]+) -->", (ROOT / "docs/curves/winners.svg").read_text(encoding="utf-8"))
     expected = []
     for name, scenario, suffix in product(DATASETS, SCENARIOS, ("", "-limited")):
-        if name + suffix in EXPERIMENTS:
-            expected += map(format_time, read_times(name + suffix, scenario).values())
+        expected += map(format_time, read_times(name + suffix, scenario).values())
     assert drawn == expected
 
 
