@@ -21,6 +21,7 @@ _REST = "*"
 # If the module was split, this entry lists the parts, separated by spaces.
 ALIASES: Mapping[str, Mapping[str, str]] = {
     "": {"aligned": ":aligned_zeros"},
+    "breakpoints": {"skip_breakpoints": ":as_trial"},
     "cells": {"*": "files.table_cells"},
     "codec": {"Word": ":MessageT"},
     "compiled": {"*": "compiler"},

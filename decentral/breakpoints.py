@@ -2,7 +2,7 @@
 
 decentral calls the user's code in three situations, and each has a context manager:
 
-* ``skip_breakpoints``: a trial before the run, in which the values may be placeholders.
+* ``as_trial``: a trial before the run, in which the values may be placeholders.
 * ``stop_at_breakpoints``: a job in the process that has the user's terminal or notebook.
 * ``refuse_breakpoints``: a job in any other process.
 """
@@ -61,7 +61,7 @@ def count_breakpoints() -> int:
 
 
 @contextmanager
-def skip_breakpoints() -> Iterator[None]:
+def as_trial() -> Iterator[None]:
     """Ignore the breakpoints in a trial and hold back its output, unless it is repeated for the debugger."""
     if _state.is_repeating:
         yield
@@ -122,7 +122,7 @@ def run_trial(trial: Callable[[], T]) -> T:
     """
     reached = _state.reached
     try:
-        with skip_breakpoints():
+        with as_trial():
             return trial()
     except Exception:
         if _state.reached > reached and _state.outer_hook is None:

@@ -28,7 +28,7 @@ from datetime import date
 from functools import cache
 from pathlib import PurePath
 from types import CodeType, FunctionType, GeneratorType, MappingProxyType, MethodType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.lib.npyio import NpzFile
@@ -107,12 +107,28 @@ def content_digest(
     return digest.hexdigest()
 
 
-def digest_values(objects: Mapping[str, object]) -> tuple[str, str]:
-    """Return two digests of ``objects`` without their bytecode, which differs in the extract of a script.
+class ValueDigests(NamedTuple):
+    """Two digests of the same objects.
 
-    The second digest covers all values. The first one leaves out what is usually only bookkeeping: text,
-    dates, and numbers in entries or attributes that the code never reads by name.
+    ``complete`` covers all values. ``essential`` leaves out what is usually only bookkeeping: text, dates,
+    and numbers in entries or attributes that the code never reads by name.
     """
+
+    essential: str
+    complete: str
+
+    @classmethod
+    def parse(cls, text: str) -> ValueDigests:
+        """Read the text that a manifest stores."""
+        essential, _, complete = text.partition(" ")
+        return cls(essential, complete)
+
+    def __str__(self) -> str:
+        return f"{self.essential} {self.complete}"
+
+
+def digest_values(objects: Mapping[str, object]) -> ValueDigests:
+    """Return the digests of ``objects`` without their bytecode, which differs in the extract of a script."""
     names: set[str] = set()
     reduced: dict[int, tuple[object, object]] = {}  # Each dictionary has one copy, so that cycles end.
 
@@ -134,7 +150,7 @@ def digest_values(objects: Mapping[str, object]) -> tuple[str, str]:
         return None if is_unix_time or issubclass(kind, str | PurePath | date) else drop_code(value)
 
     complete = content_digest(objects, simplify=drop_code)
-    return content_digest(objects, simplify=drop_bookkeeping), complete
+    return ValueDigests(content_digest(objects, simplify=drop_bookkeeping), complete)
 
 
 def checksum_arrays(value: object) -> str | None:

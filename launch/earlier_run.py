@@ -19,6 +19,7 @@ from decentral.files.run_records import (
     ManifestRecord,
     read_manifest,
 )
+from decentral.launch.content_digest import ValueDigests
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.watch import RunStatus, read_status
@@ -121,7 +122,7 @@ def check_script(code: UserCode | None, arms: Sequence[Arm], display: Progress) 
         if key not in code.digests:
             cause = "the run started with other versions"
             display.show(Note.warning(f"{name} may lack values that {code.script} had set, because {cause}"))
-        elif digest.split()[0] != code.digests[key].split()[0]:
+        elif ValueDigests.parse(digest).essential != ValueDigests.parse(code.digests[key]).essential:
             raise ConfigError(
                 f"the run cannot be resumed or repeated, because {name} uses a value that differs from the "
                 f"one that {code.script} had set; {ADVICE}"

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, get_args
 
-from decentral.breakpoints import find_breakpoint, skip_breakpoints
+from decentral.breakpoints import as_trial, find_breakpoint
 from decentral.errors import ConfigError, DecentralError, format_problem, format_ranges
 from decentral.installed import RUNS
 from decentral.launch.cli.options import DEFAULT_EXPERIMENT, ExecutorName, Spread, list_resume_options
@@ -68,7 +68,7 @@ class FinishedRun(Results):
         folder, stored_name = job.origin or (self.folder, arm)
         with (
             isolate_imports(),
-            skip_breakpoints(),
+            as_trial(),
             use_arguments(read_arguments(folder)),
             torch.inference_mode(mode=False),
             torch.enable_grad(),  # Loading a custom task tries a training step.

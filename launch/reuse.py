@@ -200,7 +200,7 @@ def _custom_objects(arm: Arm) -> dict[str, object]:
 
 
 def digest_script_objects(arms: Sequence[Arm], code: UserCode) -> dict[str, str]:
-    """Return the results of ``digest_values`` for each class of ``arms`` from a script, joined by a space.
+    """Return the ``ValueDigests`` of each class of ``arms`` from a script, as text.
 
     Each key names the class and the installed versions, on which the digests depend. A task's samples are
     left out, because each job has a fingerprint of them.
@@ -212,7 +212,7 @@ def digest_script_objects(arms: Sequence[Arm], code: UserCode) -> dict[str, str]
     for name, value in objects.items():
         parts = {**tasks[value], **dict.fromkeys(_SAMPLES)} if value in tasks else {name: value}
         try:
-            digest = " ".join(digest_values(parts))
+            digest = str(digest_values(parts))
         except UnreadableError:
             digest = "unreadable"
         digests[f"{name.partition(':')[2]} {versions}"] = digest

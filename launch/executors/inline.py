@@ -13,9 +13,9 @@ from threadpoolctl import threadpool_limits
 
 from decentral import notes
 from decentral.breakpoints import (
+    as_trial,
     find_breakpoint,
     refuse_breakpoints,
-    skip_breakpoints,
     stop_at_breakpoints,
     uses_other_debugger,
 )
@@ -92,7 +92,7 @@ class InlineExecutor(Executor):
             return
         # Load and warm up the task before forking, so that all jobs share this work. If the user's task
         # raises an exception, the job's process will raise it again and report it.
-        with suppress(Exception), skip_breakpoints():
+        with suppress(Exception), as_trial():
             learning = load_learning(job.spec.training, self.tasks)
             if learning.common.size > LARGE_MODEL_VALUES:  # Trial steps would cost more than they save.
                 learning.learner(0)
@@ -190,7 +190,7 @@ class InlineExecutor(Executor):
         ``nominal_ns`` is the compute time per round, if another process has measured it.
         """
         with ExitStack() as logs, ExitStack() as setup_scope, self._reads.record([job.folder.path]):
-            setup_scope.enter_context(skip_breakpoints())
+            setup_scope.enter_context(as_trial())
             try:
                 training = job.spec.training
                 resumed = job.resumed

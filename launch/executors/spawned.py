@@ -21,7 +21,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from decentral import notes
-from decentral.breakpoints import skip_breakpoints
+from decentral.breakpoints import as_trial
 from decentral.errors import DecentralError, Interrupted, RunFailed
 from decentral.launch.executors.executor import outcome_from_error
 from decentral.launch.executors.inline import POLL_INTERVAL_S, InlineExecutor
@@ -196,7 +196,7 @@ class SpawningExecutor(InlineExecutor):
                 worker.checked_tasks.add(training.task_key)
         nominal_ns = 0
         if training.measured:  # All jobs must get the same time, whichever worker runs them.
-            with skip_breakpoints():
+            with as_trial():
                 nominal_ns = load_learning(training, self.tasks, device=device).measured_ns()
         child.send(tuple(_StartJob(pickled, digest, device, nominal_ns)))
         worker.job = job
@@ -350,7 +350,7 @@ def _find_change_time_ns(path: str) -> int | None:
 
 def _digest_task(executor: InlineExecutor, job: Job) -> str:
     """Return a hash of a short trial training with the task of ``job``, as ``executor`` has loaded it."""
-    with skip_breakpoints():
+    with as_trial():
         return warm_up(load_task(job.spec.training, executor.tasks), job.spec.training.trial_sgd)[1]
 
 
@@ -364,7 +364,7 @@ def serve_jobs(parent: Parent) -> None:
     while True:
         command = _StartJob(*parent.receive())
         try:
-            with skip_breakpoints():
+            with as_trial():
                 if is_first:
                     _load_user_code(setup)
                 job = _rebuild_job(command, setup, executor)

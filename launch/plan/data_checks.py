@@ -12,7 +12,7 @@ from itertools import groupby
 from math import isfinite
 from typing import TYPE_CHECKING
 
-from decentral.breakpoints import run_trial, skip_breakpoints
+from decentral.breakpoints import as_trial, run_trial
 from decentral.errors import (
     ConfigError,
     RunFailed,
@@ -95,7 +95,7 @@ def check_with_data(study: Study, executor: str = "processes") -> None:
         )
         _check_each_arm(custom_task_jobs, samples_key, lambda jobs: _find_metric_problems(jobs, tasks))
         cache = SharedCache()
-        with skip_breakpoints():
+        with as_trial():
             _check_each_arm(
                 custom_algorithm_jobs,
                 lambda job: job.arm.model_dump_json(include={*_ALGORITHM_KEYS, "data", "privacy"}),
@@ -327,7 +327,7 @@ def find_undefined_metrics(
         reasons_by_metric: dict[str, dict[int, UndefinedMetric]] = {}
         for node, shard in enumerate(node_shards):
             if local or not node:
-                with skip_breakpoints(), _limit_threads(loaded):
+                with as_trial(), _limit_threads(loaded):
                     missing = operations.find_undefined_metrics(
                         *select_evaluation_samples(job.training, loaded, shard, final=final)
                     )

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from decentral import NS_PER_S
-from decentral.breakpoints import skip_breakpoints
+from decentral.breakpoints import as_trial
 from decentral.clock.compute_times import ComputeModel
 from decentral.errors import Interrupted
 from decentral.files.event_log import MemoryRecorder
@@ -137,7 +137,7 @@ class Prediction:
         return stats
 
 
-@skip_breakpoints()
+@as_trial()
 def emulate_job(
     job: JobSpec,
     display: Progress,

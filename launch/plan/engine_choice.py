@@ -9,7 +9,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
-from decentral.breakpoints import skip_breakpoints
+from decentral.breakpoints import as_trial
 from decentral.checkpoint.file_format import decode
 from decentral.errors import format_ranges
 from decentral.launch.experiment.run import JobSpec
@@ -31,7 +31,7 @@ _DESCRIPTIONS = {
 
 
 @announce_if_slow("preparing the training steps")
-@skip_breakpoints()
+@as_trial()
 def choose_engines(jobs: Iterable[JobSpec]) -> Engines:
     """Return the engine (the implementation of the training step) that each of ``jobs`` will use.
 
@@ -95,7 +95,7 @@ def describe_engines(jobs: Iterable[JobSpec], engines: Engines) -> list[str]:
     return [f"training engine of {', '.join(names)}: {text}" for text, names in arms.items()]
 
 
-@skip_breakpoints()
+@as_trial()
 def checkpoint_mismatch(job: JobSpec, checkpoint: Checkpoint) -> str | None:
     """Return why ``job`` cannot resume from ``checkpoint``, or None if it can.
 

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from threadpoolctl import threadpool_limits
 
-from decentral.breakpoints import find_breakpoint, skip_breakpoints
+from decentral.breakpoints import as_trial, find_breakpoint
 from decentral.codec import Codec
 from decentral.errors import ConfigError
 from decentral.launch.experiment.pickling import deserialize, serialize
@@ -74,7 +74,7 @@ def _answer(trial: Callable[[], object]) -> bytes:
     result: object = None
     error: ConfigError | None = None
     try:
-        with skip_breakpoints():
+        with as_trial():
             result = trial()
     except ConfigError as caught:
         error = caught

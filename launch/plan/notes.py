@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from decentral import INFINITE_NS, NS_PER_S
-from decentral.breakpoints import skip_breakpoints
+from decentral.breakpoints import as_trial
 from decentral.errors import (
     format_problem,
     format_toml_value,
@@ -513,7 +513,7 @@ def _few_evaluations_notes(job: JobSpec) -> list[str]:
     return []
 
 
-@skip_breakpoints()
+@as_trial()
 def target_note(study: Study) -> list[str]:
     """Return a warning if an untrained model already reaches the experiment's target, such as an accuracy.
 

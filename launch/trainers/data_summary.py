@@ -10,7 +10,7 @@ from typing import TypeAlias
 import numpy as np
 
 from decentral import AnyArray
-from decentral.breakpoints import skip_breakpoints
+from decentral.breakpoints import as_trial
 from decentral.errors import PreflightError, format_problem, join_with_and
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import TrainingSpec
@@ -34,7 +34,7 @@ def summarize_data(
     partition = (training.data, training.nodes, training.seeds) if has_custom_partition else None
     key = repr((training.task_key, training.trial_sgd, partition))
     if key not in cache:
-        with skip_breakpoints():
+        with as_trial():
             loaded = load()
             summary = dict(_summarize_task(training, loaded))
             if has_custom_partition:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral import AnyArray, FloatArray
-from decentral.breakpoints import skip_breakpoints
+from decentral.breakpoints import as_trial
 from decentral.compiler.cpu_support import unsupported_cpu_reason
 from decentral.errors import PreflightError, RunFailed
 from decentral.launch.experiment.registry import custom_module_name
@@ -136,7 +136,7 @@ def fingerprint_job(training: TrainingSpec, cache: dict[str, str]) -> str | None
         cache[key] = fingerprint_data(training.task.load(), with_inputs=is_custom)
     if custom_module_name(training.data.partition.name) is None:  # The seed determines the partition.
         return cache[key]
-    with skip_breakpoints():
+    with as_trial():
         return cache[key] + _checksum(partition_samples(training, training.task.load()))
 
 
@@ -156,7 +156,7 @@ def fingerprint_data(loaded: LoadedTask, *, with_inputs: bool = True) -> str:
         arrays += [np.array([examples.count, loaded.rows("test")]), examples.labels, examples.groups]
     if not splits and with_inputs:  # The task does not show its inputs, but its loss depends on them.
         indices = np.arange(min(_WARM_UP_SAMPLES, loaded.rows("test")))
-        with skip_breakpoints():
+        with as_trial():
             loss = loaded.evaluate(loaded.initial(0), "test", indices)["loss"]
         arrays.append(np.array([f"{loss:.4g}"]))
     return _checksum(np.asarray(array) for array in arrays if array is not None)

@@ -12,7 +12,7 @@ from statistics import median
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from decentral.breakpoints import skip_breakpoints
+from decentral.breakpoints import as_trial
 from decentral.errors import RunFailed
 from decentral.launch.experiment.pickling import deserialize
 from decentral.launch.experiment.run import TrainingSpec
@@ -76,7 +76,7 @@ def measure_sample_s(training: TrainingSpec, loaded: LoadedTask) -> float:
     return float(reply.values["sample_s"])
 
 
-@skip_breakpoints()
+@as_trial()
 def _time_steps(training: TrainingSpec, loaded: LoadedTask) -> float:
     sample_count = max(1, loaded.examples.count // training.nodes)
     batch = min(training.sgd.batch, sample_count)

@@ -343,22 +343,30 @@ def compute_time_ratios(times: pd.DataFrame, arm: str, other: str) -> pd.DataFra
     return pd.DataFrame({"slower": slower, "least": least, "most": most})
 
 
-def count_slower_seeds(times: pd.DataFrame, arm: str, other: str) -> int | None:
-    """Return how strong the evidence is that ``arm`` reached the target metric later than the arm ``other``.
-
-    Returns:
-        One of three results:
-
-        * The special value 0 if ``arm`` is significantly slower (see ``statistics.costs_less``).
-        * Otherwise, the number of seeds that could be compared, if ``arm`` was slower with every one of them.
-          With ``MIN_SEEDS_FOR_CI`` or more seeds, this is never the result, because the test decides.
-        * None if the results do not show that ``arm`` was slower.
-    """
+def _find_least_ratios(times: pd.DataFrame, arm: str, other: str) -> npt.NDArray[np.float64]:
+    """Return the lower bound of the ratio of both arms' times, for each seed that can be compared."""
     ratios = compute_time_ratios(times, arm, other)
     ratios = ratios[ratios["slower"].notna() | (ratios["least"] >= 1) | (ratios["most"] <= 1)]
-    if len(ratios) >= MIN_SEEDS_FOR_CI:
-        return 0 if exceeds_one(ratios["least"].to_numpy(dtype=np.float64)) else None
-    return len(ratios) if len(ratios) and (ratios["least"] >= 1).all() else None
+    return ratios["least"].to_numpy(dtype=np.float64)
+
+
+def is_significantly_slower(times: pd.DataFrame, arm: str, other: str) -> bool:
+    """Return whether a test over the seeds shows that ``arm`` reached the target later than ``other``."""
+    ratios = _find_least_ratios(times, arm, other)
+    return len(ratios) >= MIN_SEEDS_FOR_CI and exceeds_one(ratios)
+
+
+def is_slower_with_few_seeds(times: pd.DataFrame, arm: str, other: str) -> bool:
+    """Return whether there are too few seeds for a test, and ``arm`` was slower than ``other`` with each."""
+    ratios = _find_least_ratios(times, arm, other)
+    return 0 < len(ratios) < MIN_SEEDS_FOR_CI and bool((ratios >= 1).all())
+
+
+def count_slower_seeds(times: pd.DataFrame, arm: str, other: str) -> int | None:
+    """Return the seed count if ``is_slower_with_few_seeds``, 0 if ``is_significantly_slower``, or None."""
+    if is_slower_with_few_seeds(times, arm, other):
+        return len(_find_least_ratios(times, arm, other))
+    return 0 if is_significantly_slower(times, arm, other) else None
 
 
 def summarize_time_to_target(times: pd.DataFrame, unranked: Sequence[str] = ()) -> pd.DataFrame:

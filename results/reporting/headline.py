@@ -37,8 +37,9 @@ from decentral.results.analysis.target_levels import collect_level_times, find_l
 from decentral.results.analysis.target_times import (
     Target,
     collect_bounds,
-    count_slower_seeds,
     find_target,
+    is_significantly_slower,
+    is_slower_with_few_seeds,
     list_cut_off_arms,
     summarize_time_to_target,
     time_to_target,
@@ -440,7 +441,7 @@ def _find_first_arm(run: Run, target: Target) -> str | None:
     if fastest is None or not others:
         return None
     times = time_to_target(run, target.value)
-    return fastest if all(count_slower_seeds(times, arm, fastest) for arm in others) else None
+    return fastest if all(is_slower_with_few_seeds(times, arm, fastest) for arm in others) else None
 
 
 def _describe_fastest_arm(run: Run, target: Target, fastest: str) -> str:
@@ -458,7 +459,8 @@ def _describe_fastest_arm(run: Run, target: Target, fastest: str) -> str:
         subject = f"the next arm, {others[0]}," if others[1:] else others[0]
         comparison = _describe_rival(run, times, others[0], fastest)
         return f"{support}{reached} first, {duration}; {subject} {comparison}."
-    rival = next((arm for arm in others if count_slower_seeds(times, arm, fastest) is None), others[0])
+    close = (arm for arm in others if not is_significantly_slower(times, arm, fastest))
+    rival = next((arm for arm in close if not is_slower_with_few_seeds(times, arm, fastest)), others[0])
     facts = f"{reached} {duration}, and {rival} {_describe_rival(run, times, rival, fastest)}."
     if not collect_costs(run, run.arms):
         return f"{facts} The times are not ranked, because the results of some jobs are missing."

@@ -10,11 +10,11 @@ from types import ModuleType
 import pytest
 
 from decentral.breakpoints import (
+    as_trial,
     count_breakpoints,
     find_breakpoint,
     refuse_breakpoints,
     run_trial,
-    skip_breakpoints,
 )
 from decentral.errors import RunFailed
 
@@ -49,7 +49,7 @@ def test_trial_inside_a_node_process_is_skipped_and_hooks_are_restored(
     code = compile("\nbreakpoint()", "mine.py", "exec")
     hooks, reached = (sys.breakpointhook, bdb.Bdb.set_trace), count_breakpoints()
     with refuse_breakpoints():
-        with skip_breakpoints():
+        with as_trial():
             exec(code)
         with pytest.raises(RunFailed, match=r"\(mine.py, line 2\).*--executor inline"):
             exec(code)

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from decentral import IntArray
-from decentral.breakpoints import skip_breakpoints
+from decentral.breakpoints import as_trial
 from decentral.training.batches import DataSplit, Prepare
 from decentral.training.flat_model import module_mode
 from decentral.training.inspection.tracing import Trace
@@ -116,7 +116,7 @@ def reproducibly() -> Iterator[None]:
 
     Checks of a model run in this context, so that their outcome does not depend on the caller's settings.
     """
-    with single_threaded(), warnings.catch_warnings(action="ignore"), skip_breakpoints():
+    with single_threaded(), warnings.catch_warnings(action="ignore"), as_trial():
         yield
 
 
