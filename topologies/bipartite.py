@@ -41,11 +41,12 @@ class Bipartite(UndirectedGraph):
         return "active" if i in self._active else "passive"
 
     def find_opposite(self, i: int) -> int:
-        """Return the node that has the same rank on the other side as node ``i`` has on its own side.
-
-        All nodes of a side have the same neighbors. They avoid each other if each one starts to send there.
-        """
+        """Return the node that has the same rank on the other side as node ``i`` has on its own side."""
         return self._opposites[i]
+
+    def find_first_receiver(self, i: int) -> int:
+        """Start with the opposite node, so that the nodes of a side do not all send to the same neighbor."""
+        return self.find_opposite(i)
 
     @cached_property
     def _opposites(self) -> dict[int, int]:

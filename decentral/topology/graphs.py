@@ -30,6 +30,9 @@ class Topology(Protocol):
 
     The two methods must agree: if node j occurs m times in ``targets(i, t, k)``, then node i occurs m times
     in ``sources(j, t, k)``. A node never sends to itself.
+
+    If downloads can be a bottleneck, a node first sends to its neighbor with the next higher ID. A graph can
+    name another start with the optional method ``find_first_receiver(i)``.
     """
 
     @property

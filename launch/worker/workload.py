@@ -56,9 +56,9 @@ from decentral.node.node import Algorithm, Node, RoundsAreOver
 from decentral.node.observer import EvaluationGrid, Observer
 from decentral.node.queues import Counters
 from decentral.node.round_schedule import Schedule, TimeIsUp
+from decentral.node.settings import ModelLayout, SendRules
 from decentral.node.stoppable_communicator import StoppableCommunicator
 from decentral.tasks.synthetic import UntrainedLearner
-from decentral.topologies.bipartite import Bipartite
 from decentral.training.function_calls import FunctionHost
 from decentral.training.interfaces import FLOAT_BYTES, Learner, LoadedTask
 
@@ -379,7 +379,6 @@ def build_participant(
             decode=traits.models_in,
             report=communicator.observe,
         )
-    graph = getattr(algorithm, "topology", None)
     new_node = Node(
         id=node,
         n=world.nodes,
@@ -387,7 +386,6 @@ def build_participant(
         is_adversary=not honest,
         availability=_build_availability(world) if is_server else None,
         learner=learner,
-        sizes=workload.sizes,
         seeds=world.seeds,
         communicator=cast(Communicator, sender),
         durations=(lambda _: world.compute.nominal_ns)
@@ -415,22 +413,12 @@ def build_participant(
         node_log=node_log,
         memory=replay_log,
         curious=curious,
-        torch_shapes=world.outline.shapes if workload.learning.torch_model else None,
-        shapes=world.outline.shapes + world.outline.personal,
         count_labels=None if is_server else partial(data.count_labels, node),
-        statistics=world.outline.statistics,
-        untrained=workload.untrained,
-        sends_any_time=is_custom,
-        staggers_receivers=world.network.staggers_receivers,
-        first_receiver=graph.find_opposite(node) if isinstance(graph, Bipartite) and not is_server else None,
-        copies_messages=not read_traits(algorithm).only_reads_messages,
-        allocate=allocate,
         functions=_build_functions(workload, node, learner),
         public_count=world.public_samples,
-        legacy_models=run.legacy_models,
         has_adversaries=bool(world.adversaries),
-        state_tensors=len(world.outline.follows),
-        find_link=workload.find_link,
+        layout=_build_layout(workload),
+        sending=_build_send_rules(workload, node, algorithm, allocate),
     )
     if timeline is not None and timeline.rejoins_with_neighbor_model:
         new_node.hand_over()
@@ -439,6 +427,32 @@ def build_participant(
     if replay_log is not None:
         replay_log.register(node=new_node, communicator=communicator, node_log=node_log)
     return Participant(new_node, algorithm, communicator, world.outline.optimizer_state_slice, is_server)
+
+
+def _build_layout(workload: Workload) -> ModelLayout:
+    outline = workload.world.outline
+    return ModelLayout(
+        sizes=workload.sizes,
+        torch_shapes=outline.shapes if workload.learning.torch_model else None,
+        shapes=outline.shapes + outline.personal,
+        statistics=outline.statistics,
+        state_tensors=len(outline.follows),
+        untrained=workload.untrained,
+        legacy_models=workload.run.legacy_models,
+    )
+
+
+def _build_send_rules(workload: Workload, node: int, algorithm: Algorithm, allocate: Allocator) -> SendRules:
+    graph = None if workload.is_server(node) else getattr(algorithm, "topology", None)
+    find_first_receiver = getattr(graph, "find_first_receiver", None)
+    return SendRules(
+        sends_any_time=not is_built_in(type(algorithm)),
+        copies_messages=not read_traits(algorithm).only_reads_messages,
+        allocate=allocate,
+        staggers_receivers=workload.world.network.staggers_receivers,
+        first_receiver=None if find_first_receiver is None else find_first_receiver(node),
+        find_link=workload.find_link,
+    )
 
 
 def _build_functions(workload: Workload, node: int, learner: Learner) -> FunctionHost | None:

@@ -1,0 +1,65 @@
+"""The settings that a ``Node`` gets as records. Add a new setting to a record instead of the constructor."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields
+from typing import TYPE_CHECKING, Any
+
+from decentral.buffers import Allocator, allocate_vector
+from decentral.training.interfaces import Shapes
+
+if TYPE_CHECKING:
+    from decentral.network.configured_links import Link
+
+
+@dataclass(frozen=True)
+class ModelLayout:
+    """What the vector of a node's model contains.
+
+    Attributes:
+        sizes: The number of entries of each exchanged tensor, in state-dict order. The learner's other
+            tensors stay on the node.
+        torch_shapes: The shapes of the exchanged tensors, if the model is a torch module.
+        shapes: The names and shapes of all tensors, including those that stay on the node.
+        statistics: The shapes of the running statistics, which are the first of the exchanged tensors.
+        state_tensors: How many of the last exchanged tensors are optimizer state.
+        untrained: Whether a random vector replaces the model, as in traffic predictions.
+        legacy_models: The setting ``run.legacy_models``.
+    """
+
+    sizes: Sequence[int]
+    torch_shapes: Shapes | None = None
+    shapes: Shapes = ()
+    statistics: Shapes = ()
+    state_tensors: int = 0
+    untrained: bool = False
+    legacy_models: bool = False
+
+
+@dataclass(frozen=True)
+class SendRules:
+    """How a node sends its messages.
+
+    Attributes:
+        sends_any_time: Whether the algorithm may send right after it has received. If false, the algorithm
+            must first train as many steps as in its current round, or pass ``then_steps`` when it receives.
+        copies_messages: Whether the algorithm may write to messages, so that they must not be shared.
+        allocate: Provides the memory for the models that the node sends.
+        staggers_receivers: Whether download bandwidth can be a bottleneck (see ``OutQueue.stagger``).
+        first_receiver: The node to send to first in that case, if the graph names one.
+        find_link: Returns the configured link, given a node, its peer and the time.
+    """
+
+    sends_any_time: bool = False
+    copies_messages: bool = False
+    allocate: Allocator = allocate_vector
+    staggers_receivers: bool = False
+    first_receiver: int | None = None
+    find_link: Callable[[int, int, int], Link] | None = None
+
+
+def take_layout(keywords: dict[str, Any]) -> ModelLayout:
+    """Remove the fields of a ``ModelLayout`` from ``keywords``, and return them as a record."""
+    names = keywords.keys() & {field.name for field in fields(ModelLayout)}
+    return ModelLayout(**{name: keywords.pop(name) for name in names})
