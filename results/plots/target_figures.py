@@ -1,0 +1,126 @@
+"""Plot how long the arms need to reach a target."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from decentral.results.analysis import target_times
+from decentral.results.analysis.quantities import (
+    format_metric_value,
+    format_target_times,
+    time_label,
+)
+from decentral.results.analysis.statistics import estimate_cost
+from decentral.results.analysis.target_levels import tabulate_level_times
+from decentral.results.plots.labels import escape_mathtext
+from decentral.results.plots.learning_curves import (
+    assign_curve_styles,
+)
+from decentral.results.plots.style import (
+    GRAY,
+    add_arm_legend,
+    assign_run_styles,
+    evaluation_split,
+    label_arm_rows,
+    metric_label,
+    metric_scale,
+    new_figure,
+)
+from decentral.results.reading.run_data import Run
+
+
+def plot_time_to_target(run: Run) -> Figure | None:
+    """Plot a bar for the time that each arm needed to reach the target value of the metric.
+
+    The bar is hatched if the arm missed the target with at least one seed.
+    """
+    target = target_times.find_target(run)
+    if target is None:
+        return None
+    times = target_times.time_to_target(run, target.value)
+    if not len(times):
+        return None
+    ends = run.evaluations.groupby("arm", observed=True)["time_s"].max()
+    longest = float(ends.max())
+    if not longest > 0:
+        return None
+    arms = target_times.summarize_time_to_target(times).set_index("arm")
+    time_labels = format_target_times(times)
+    styles = {arm: style for arm, style in assign_run_styles(run).items() if arm in arms.index}
+    figure, (axes,) = new_figure(height=0.95 + 0.36 * len(styles))
+    for position, (arm, style) in enumerate(reversed(styles.items())):
+        row: pd.Series = arms.loc[[arm]].iloc[0]
+        reached = times.loc[(times["arm"] == arm) & np.isfinite(times["time_s"]), ["below_s", "time_s"]]
+        if row["never"] or not row["n"]:
+            end, known, mean_dot_s = float(ends[arm]), int(row["n"]), reached["time_s"].mean()
+            axes.barh(
+                position, end, height=0.56, facecolor="none", edgecolor=style.color, hatch="////", alpha=0.6
+            )
+            seeds = "" if row["never"] == known else f" in {row['never']:.0f} of {known} seeds"
+            # Place the label away from the dots of the seeds that reached the target.
+            middle = 0.5 if math.isnan(mean_dot_s) else 0.25 if mean_dot_s > 0.5 * end else 0.75
+            _draw_boxed_text(
+                axes, f"never{seeds}" if known else "unknown: unfinished", (middle * end, position)
+            )
+        else:
+            middle, _, high = estimate_cost(reached.to_numpy(dtype=np.float64))
+            half_width = high - middle
+            axes.barh(position, middle, height=0.56, color=style.color, alpha=0.85)
+            if half_width > 0:
+                error_bar = [[min(half_width, middle)], [half_width]]
+                axes.errorbar(middle, position, xerr=error_bar, color="#222222", capsize=3, linewidth=1.0)
+            axes.annotate(
+                time_labels[arm],
+                (max(middle + (half_width if half_width > 0 else 0.0), reached["time_s"].max()), position),
+                xytext=(5, 0),
+                textcoords="offset points",
+                va="center",
+                fontsize=8,
+            )
+        heights = position + np.linspace(0.2, -0.2, len(reached) + 2)[1:-1]
+        axes.hlines(heights, reached["below_s"], reached["time_s"], color="#222222", linewidth=0.8)
+        axes.plot(reached["time_s"], heights, "o", color="white", markeredgecolor="#222222", ms=3.5)
+    goal = (
+        f"{evaluation_split(run)} {escape_mathtext(run.metric.title)} of "
+        f"{format_metric_value(run, target.value)}"
+    )
+    label = time_label(run).replace("time", f"time to {goal}", 1)
+    label_arm_rows(axes, list(styles.values()), label, margin=0.05)
+    axes.set_xlim(0.0, 1.18 * longest)
+    return figure
+
+
+def plot_time_to_each_target(run: Run) -> Figure | None:
+    """Plot the time that each arm needed to reach each value of the metric."""
+    table = tabulate_level_times(run)
+    target = target_times.find_target(run)
+    if target is None or table["level"].nunique() < 2 or not table["mid"].any():
+        return None
+    figure, (axes,) = new_figure()
+    styles = {arm: style for arm, style in assign_curve_styles(run).items() if arm in set(table["arm"])}
+    for arm, style in styles.items():
+        rows = table[table["arm"] == arm]
+        levels = rows["level"] * metric_scale(run)
+        if style.thin:
+            axes.plot(levels, rows["mid"], color=style.color, alpha=0.45, linewidth=0.7)
+            continue
+        axes.plot(levels, rows["mid"], color=style.color, marker=style.marker, markevery=6, markersize=4)
+        axes.fill_between(levels, rows["low"], rows["high"], color=style.color, alpha=0.09, linewidth=0)
+    axes.set(xlabel=f"target for the {metric_label(run)}", ylabel=time_label(run))
+    axes.set_ylim(0.0, 1.05 * table["mid"].max())
+    axes.axvline(target.value * metric_scale(run), color=GRAY, linewidth=0.9, linestyle=(0, (1, 1.5)))
+    if not run.metric.higher_is_better:
+        axes.invert_xaxis()
+    add_arm_legend(figure, list(styles.values()))
+    return figure
+
+
+def _draw_boxed_text(axes: Axes, text: str, position: tuple[float, float]) -> None:
+    """Draw ``text`` on a white background, centered at ``position``."""
+    box = {"facecolor": "white", "edgecolor": "none", "pad": 1.5}
+    axes.annotate(text, position, ha="center", va="center", fontsize=8, color="#222222", bbox=box)
