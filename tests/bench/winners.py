@@ -20,7 +20,7 @@ from decentral.launch.plan.study import build_study
 from tests.bench.ns3.jobs import measure_job
 from tests.support.paths import ROOT
 
-EXPERIMENTS = {"digits": "winner_map", "iid": "winners/iid", "movielens": "winners/movielens"}
+EXPERIMENTS = {"digits": "winners/digits", "iid": "winners/iid", "movielens": "winners/movielens"}
 SCENARIO = ["compute.slow_factor", "network.straggler_factor"]
 
 

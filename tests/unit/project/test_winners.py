@@ -21,7 +21,7 @@ ARMS = ("DivShare", "AD-PSGD", "SWIFT", "EL", "Mosaic")
 DATASETS = ("digits", "iid", "movielens")
 SCENARIOS = {(1, 1): "Equal nodes", (1, 10): "Slow links", (4, 1): "Slow processors", (4, 10): "Both slow"}
 EXPERIMENTS = {
-    "digits": "winner_map",
+    "digits": "winners/digits",
     "digits-limited": "winners/limited",
     "iid": "winners/iid",
     "iid-limited": "winners/iid_limited",
@@ -119,9 +119,17 @@ def test_the_checks_keep_as_many_orders_as_the_page_says(check):
 @pytest.mark.parametrize(
     "own", ['[[arm]]\nname = "a"\nalgorithm = "alone"', '[sweep]\n"network.straggler_factor" = [1, 5]']
 )
-def test_a_file_like_winner_map_may_replace_its_arms_or_its_sweep(own, tmp_path):
-    (tmp_path / "own.toml").write_text(f'like = "winner_map"\n{own}\n', encoding="utf-8")
+def test_a_file_like_the_study_may_replace_its_arms_or_its_sweep(own, tmp_path):
+    (tmp_path / "own.toml").write_text(f'like = "winners/digits"\n{own}\n', encoding="utf-8")
     assert expand_draft(read_experiment(tmp_path / "own.toml")).arms
+
+
+@pytest.mark.slow
+def test_a_file_like_the_released_winner_map_keeps_its_meaning(tmp_path):
+    (tmp_path / "own.toml").write_text('like = "winner_map"\ntrain.local_steps = 4\n', encoding="utf-8")
+    experiment = expand_draft(read_experiment(tmp_path / "own.toml"))
+    assert len(experiment.arms) == 12 * 5 * 6
+    assert {(arm.train.local_steps, arm.train.lr) for arm in experiment.arms} == {(4, 0.1)}
 
 
 @pytest.mark.parametrize(

@@ -247,7 +247,7 @@ class TestPlan:
 
     @pytest.mark.slow
     def test_the_plan_of_a_large_sweep_is_short_and_counts_all_jobs(self) -> None:
-        result = cli("validate", "winner_map")
+        result = cli("validate", "winners/digits")
         assert result.exit_code == 0
         assert sum(len(line) // 120 + 1 for line in result.output.splitlines()) <= 80
         assert f"{5 * 4 * 3 * 6 * 2} jobs" in result.output
