@@ -175,7 +175,10 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
             has_report = status.launcher is None and (folder.path / "report.html").exists()
             writes_report = options.report and not (options.uses_live_code and has_report)
             report_note = "; its report is written again" if writes_report else ""
-            display.note(f"{status.name} is complete: nothing is left to run{report_note}")
+            if folder.path.name == TUNING:
+                display.note(f"the tuning is complete{report_note}")
+            else:
+                display.note(f"{status.name} is complete: nothing is left to run{report_note}")
             if options.track is not None:
                 start_tracking(folder.path, options.track).close(display)
             if writes_report:

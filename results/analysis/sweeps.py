@@ -441,7 +441,11 @@ def _read_value(run: Run, trial: Trial, key: str) -> Any:
 def _list_limits(entry: str, settings: Mapping[str, Any], tried: Sequence[float]) -> list[float]:
     """Return the values of the swept key ``entry`` beyond which a sweep cannot go."""
     if entry in ("topology.degree", "algorithm.recipients"):
-        return [1, settings["nodes"] - 1]
+        graph = settings.get("topology") or {}
+        is_regular = entry == "topology.degree" and graph.get("name") == "regular"
+        # A regular graph of degree 1 consists of pairs, which must cover all nodes and change over time.
+        needs_two = is_regular and (settings["nodes"] % 2 or not graph["settings"]["dynamic"])
+        return [2 if needs_two else 1, settings["nodes"] - 1]
     if entry == "algorithm.exchanges":
         return [1, settings["train"]["local_steps"]]
     if entry in ("fragments.count", "train.batch", "train.local_steps", CONCURRENCY_KEY):

@@ -277,6 +277,15 @@ def test_no_warning_asks_for_impossible_values(tmp_path, key, best, other, warns
     assert bool(describe_boundary_optima(run)) == warns
 
 
+@pytest.mark.slow
+def test_no_warning_asks_for_a_regular_graph_that_would_be_refused(tmp_path):
+    run = write_sweep(tmp_path / "run", "topology.degree", {("a", 4): 0.6, ("a", 2): 0.8}).logs
+    for nodes, dynamic, warns in [(8, True, True), (8, False, False), (9, True, False)]:
+        for settings in run.settings.values():
+            settings.update(nodes=nodes, topology={"name": "regular", "settings": {"dynamic": dynamic}})
+        assert bool(describe_boundary_optima(run)) == warns
+
+
 @pytest.mark.exhaustive
 def test_a_sweep_with_more_arms_than_one_byte_can_number_is_evaluated(tmp_path):
     levels = {("a", value): 0.9 if value == 129 else 0.6 for value in range(1, 131)}
