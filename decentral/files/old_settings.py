@@ -72,6 +72,19 @@ def upgrade_arm(arm: dict[str, Any]) -> None:
         _add_missing(partition.get("settings"), {"numbering": numbering})
 
 
+def normalize_stragglers(network: Mapping[str, Any]) -> None:
+    """Give the stragglers of a stored ``network`` one form for all releases, so that arms can be compared."""
+    links = network.get("settings", {})
+    if network["name"] != "star" or not links.get("stragglers"):
+        return
+    mean_mbps = links["fast_mbps"] / links["straggler_factor"]
+    # Up to commit a525c882, the deviation was stored as a number. The fixed minimum affected only slow links.
+    if links["sd_mbps"] is None:
+        links["sd_mbps"] = min(0.5, mean_mbps / 2)
+    if links.get("min_mbps") == 1.0 and mean_mbps >= 2.5:
+        links["min_mbps"] = None
+
+
 def _add_missing(table: dict[str, Any] | None, values: Mapping[str, Any]) -> None:
     if table is not None:
         table |= {key: value for key, value in values.items() if key not in table}

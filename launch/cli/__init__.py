@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from decentral import __version__
 from decentral.installed import docs_page_path
 from decentral.launch.cli import (
     convert_command,
@@ -61,9 +62,7 @@ for _name, _command in _COMMANDS.items():
 
 def _print_version(requested: bool) -> None:
     if requested:
-        from importlib.metadata import version
-
-        typer.echo(f"decentral {version('decentral')}")
+        typer.echo(f"decentral {__version__}")
         raise typer.Exit
 
 

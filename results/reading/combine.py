@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from decentral.errors import ConfigError, format_ranges, join_with_and
+from decentral.files.old_settings import normalize_stragglers
 from decentral.files.run_records import (
     ManifestRecord,
     ResolvedRecord,
@@ -107,13 +108,7 @@ def _normalize_settings(arm: Mapping[str, Any], paths: Mapping[str, str]) -> dic
         return table | {key: paths.get(str(value), value) for key, value in table.items() if key != "name"}
 
     settings: dict[str, Any] = json.loads(json.dumps(arm), object_hook=replace_paths)
-    network = settings["network"].get("settings", {})
-    if settings["network"]["name"] == "star" and network.get("stragglers"):
-        mean_mbps = network["fast_mbps"] / network["straggler_factor"]
-        # Up to a525c882, the deviation was stored as a number. Its fixed minimum affected only slow links.
-        network["sd_mbps"] = min(0.5, mean_mbps / 2) if network["sd_mbps"] is None else network["sd_mbps"]
-        if network.get("min_mbps") == 1.0 and mean_mbps >= 2.5:
-            network["min_mbps"] = None
+    normalize_stragglers(settings["network"])
     return settings
 
 
