@@ -1,12 +1,13 @@
 """Decide when a node counts in the metrics over nodes. The report and running jobs share this rule.
 
 A node counts from its first join until an outage without an end. A node that is temporarily offline still
-counts, even if the job ends before the node returns.
+counts, even if the job ends before the node returns. If all nodes leave, the last ones still count, so that
+the job has a final result.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, NamedTuple
 
@@ -27,13 +28,20 @@ class Membership(NamedTuple):
 ALWAYS_COUNTS = Membership()
 
 
-def find_membership(away_s: Sequence[float], limit_s: float | None) -> Membership:
-    """Return the period in which a node counts.
+def find_memberships(away_s: Mapping[int, Sequence[float]], limit_s: float | None) -> dict[int, Membership]:
+    """Return the period in which each node counts, except for the nodes that always count.
 
     Args:
-        away_s: the times at which the node alternately goes offline and returns.
+        away_s: for every evaluated node, the times at which it alternately goes offline and returns.
         limit_s: the job's time limit. A node neither joins nor leaves at or after this time.
     """
+    periods = {node: _find_period(times_s, limit_s) for node, times_s in away_s.items()}
+    last_s = max((period.leave_s for period in periods.values() if period.join_s < inf), default=inf)
+    periods |= {node: Membership(each.join_s) for node, each in periods.items() if each.leave_s == last_s}
+    return {node: period for node, period in periods.items() if period != ALWAYS_COUNTS}
+
+
+def _find_period(away_s: Sequence[float], limit_s: float | None) -> Membership:
     join_s = 0.0
     if away_s and away_s[0] == 0:
         join_s = away_s[1] if len(away_s) > 1 else inf

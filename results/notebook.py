@@ -22,7 +22,7 @@ from decentral.results.analysis.compare import (
     compare_arms,
     swept_values,
 )
-from decentral.results.analysis.counted_nodes import describe_counted_nodes
+from decentral.results.analysis.counted_nodes import describe_counted_nodes, mark_counted_rows
 from decentral.results.analysis.fairness import list_warnings
 from decentral.results.analysis.local_evaluation import describe_local_evaluation
 from decentral.results.analysis.own_evaluation import describe_own_evaluation
@@ -117,12 +117,14 @@ class Results:
             * One column for each metric, and ``loss``. ``accuracy`` is a fraction between 0 and 1.
             * ``sent_bytes``: the payload that the node had sent by the end of that round.
             * In a sweep, one column for each swept key, such as ``train.lr``.
+            * ``counted``: false if the node has not joined yet or has left for good.
         """
         rows = metrics.append_last_round(self.logs, metrics.select_aligned_rows(self.logs))
         rows = rows.sort_values(["arm", "seed", "node", "time_s"], kind="stable")
         keys = rows[["arm", "seed", "node"]].assign(round=rows["finished"], time_s=rows["time_s"])
         scores = {name: rows[column] for name, column in metrics.find_metric_columns(self.logs).items()}
         table = keys.assign(**scores, sent_bytes=rows["total_bytes"], **swept_values(self.logs, rows["arm"]))
+        table["counted"] = mark_counted_rows(self.logs, rows, ["arm", "seed", "time_s"])
         return table.reset_index(drop=True)
 
     @property

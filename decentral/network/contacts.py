@@ -44,10 +44,12 @@ class Path(NamedTuple):
         points: an array of shape (k, 3) with k > 0. Each row has a time in seconds, and x and y in meters.
             The times increase.
         absences: the start and end of each interval in which the node is offline, in seconds.
+        leaves: whether the node never returns from its last absence, which then ends with the job.
     """
 
     points: Floats
     absences: Sequence[tuple[float, float]] = ()
+    leaves: bool = False
 
 
 class Contacts:

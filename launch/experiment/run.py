@@ -31,7 +31,7 @@ from decentral.launch.experiment.schema import (
     RunSettings,
     TrainSettings,
 )
-from decentral.membership import Membership, find_membership
+from decentral.membership import Membership, find_memberships
 from decentral.mixing import Fragmenter, Mixer
 from decentral.network.model import NetworkModel
 from decentral.network.server_link import Server
@@ -206,12 +206,9 @@ class WorldSpec:
         """Return the period in which each node counts in the metrics, or {} if the nodes always count."""
         if self.timeline is None or self.evaluates_server:
             return {}
-        away_s = {node: self.timeline.list_away_times_s(node) for node in range(self.nodes)}
-        return {
-            node: find_membership(times, self.run.time_limit_s)
-            for node, times in away_s.items()
-            if times and node not in self.adversaries
-        }
+        honest = (node for node in range(self.nodes) if node not in self.adversaries)
+        away_s = {node: self.timeline.list_away_times_s(node) for node in honest}
+        return find_memberships(away_s, self.run.time_limit_s)
 
     @property
     def participants(self) -> int:

@@ -8,13 +8,16 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from decentral.results.reading.run_data import JOB, NODE, Run
+from decentral.results.reading.run_data import JOB, NODE, Job, Run
 
 
 def select_counted_rows(run: Run, rows: pd.DataFrame, by: list[str]) -> pd.DataFrame:
     """Group the evaluations by the columns ``by``, and keep the nodes that count at a group's latest time."""
-    if not run.has_changing_members:
-        return rows
+    return rows[mark_counted_rows(run, rows, by)] if run.has_changing_members else rows
+
+
+def mark_counted_rows(run: Run, rows: pd.DataFrame, by: list[str]) -> npt.NDArray[np.bool_]:
+    """Return for each row whether ``select_counted_rows`` keeps it."""
     times_s = rows.groupby(by, observed=True)["time_s"].transform("max").to_numpy()
     positions: Any = rows.groupby(NODE, observed=True).indices
     counts = np.ones(len(rows), dtype=bool)
@@ -22,7 +25,7 @@ def select_counted_rows(run: Run, rows: pd.DataFrame, by: list[str]) -> pd.DataF
         for node, membership in job.memberships:
             selected = positions.get((job.arm, job.seed, node), [])
             counts[selected] = membership.covers(times_s[selected])
-    return rows[counts]
+    return counts
 
 
 def count_absent_nodes(run: Run, times_s: pd.Series[float]) -> npt.NDArray[np.int64]:
@@ -40,8 +43,20 @@ def describe_counted_nodes(run: Run) -> str:
     """Return sentences that say which nodes count, or "" if no evaluated node joins late or leaves."""
     if not run.has_changing_members:
         return ""
+    counted, nodes = min((_count_fewest_members(job), job.scored) for job in run.jobs if job.memberships)
     return (
-        "Some nodes join late or leave for good. A node counts in the metrics from its first join until it "
-        "leaves for good, also while it is temporarily offline. The averaged model and the mean over all "
-        "nodes (node_avg_all) always include these nodes."
+        f"Some nodes join late or leave for good, so at times a mean covers only {counted} of {nodes} nodes. "
+        "A node counts in the metrics from its first join until it leaves for good, also while it is "
+        "temporarily offline. The averaged model and node_avg_all always include all nodes."
     )
+
+
+def _count_fewest_members(job: Job) -> int:
+    """Return the smallest positive number of nodes that count at the same time, or 0 if none ever counts."""
+    joins_s, leaves_s = np.array([membership for _, membership in job.memberships]).T
+    leaves_s = np.maximum(joins_s, leaves_s)
+    times_s = np.concatenate([[0.0], joins_s, leaves_s])
+    times_s = times_s[np.isfinite(times_s)]
+    joined, left = (np.searchsorted(np.sort(each), times_s, side="right") for each in (joins_s, leaves_s))
+    counts = job.scored - len(job.memberships) + joined - left
+    return int(min(counts[counts > 0], default=0))

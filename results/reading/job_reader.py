@@ -15,7 +15,7 @@ import pandas as pd
 from decentral import NS_PER_S
 from decentral.errors import format_ranges
 from decentral.files.names import list_files
-from decentral.membership import Membership, find_membership, list_change_points_ns
+from decentral.membership import Membership, find_memberships, list_change_points_ns
 from decentral.network.links import MAX_RECORDED_TRANSFERS
 from decentral.results.reading.evaluations import align_evaluations
 from decentral.results.reading.event_table import EventTable
@@ -271,11 +271,11 @@ def _find_memberships(logs: Mapping[int, Log], limit_s: float | None) -> dict[in
     """Return the membership of each evaluated node that joins late, or leaves before the last evaluation."""
     evaluations = {node: log.events_of("evaluation") for node, log in logs.items()}
     last_s = max((event["time_s"] for events in evaluations.values() for event in events), default=0.0)
-    found = {node: find_membership(log.header.get("away_s", ()), limit_s) for node, log in logs.items()}
+    away_s = {node: log.header.get("away_s", ()) for node, log in logs.items() if evaluations[node]}
     return {
         node: membership
-        for node, membership in found.items()
-        if evaluations[node] and not (membership.covers(0.0) and membership.covers(last_s))
+        for node, membership in find_memberships(away_s, limit_s).items()
+        if not (membership.covers(0.0) and membership.covers(last_s))
     }
 
 

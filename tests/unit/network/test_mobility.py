@@ -316,7 +316,7 @@ def test_outside_setting_applies_to_times_without_positions(tmp_path: FilePath) 
     assert [timeline.reachable_peers(0, at_s * S) for at_s in (0, 20, 60)] == [[], [1], []]
     pace = timeline.compute_schedule(1)
     assert pace is not None
-    assert [each[:2] for each in pace.absences] == [(0, 20 * S), (60 * S, 100 * S)]
+    assert [each[:2] for each in pace.absences] == [(0, 20 * S), (60 * S, INFINITE_NS)]
 
 
 def test_sumo_floating_car_data_is_read(tmp_path: FilePath) -> None:
@@ -338,7 +338,7 @@ def test_sumo_floating_car_data_is_read(tmp_path: FilePath) -> None:
     ]
     pace = timeline.compute_schedule(1)
     assert pace is not None
-    assert [each[:2] for each in pace.absences] == [(0, 3 * S), (50 * S, 100 * S)]
+    assert [each[:2] for each in pace.absences] == [(0, 3 * S), (50 * S, INFINITE_NS)]
     with pytest.raises(ConfigError, match="begins with <routes>"):
         read_trace(tmp_path, "<routes/>", 2)
 
