@@ -6,6 +6,7 @@ import math
 from collections.abc import Container
 from typing import NamedTuple
 
+from decentral.errors import join_with_and
 from decentral.results.analysis.quantities import clock_name, format_range
 from decentral.results.reading.run_data import JOB, Run
 
@@ -31,6 +32,8 @@ def describe_network_assumptions(run: Run) -> str:
     """Return the sentences about bottlenecks, TCP and compute time, or "" if the run emulated no network."""
     descriptions = set()
     arms = set()
+    queues_s = {header["queue_s"] for header in run.network.headers.values() if header.get("queue_s")}
+    queues_ms = [f"{1000 * queue_s:g}" for queue_s in sorted(queues_s)]
     for (arm, _), header in run.network.headers.items():
         contention = header.get("contention")
         if contention not in _BOTTLENECKS or header.get("server") == "centralized":
@@ -39,8 +42,8 @@ def describe_network_assumptions(run: Run) -> str:
             continue
         tcp = "with" if header.get("tcp") else "without"
         travel = f"{tcp} the overhead of TCP"
-        if queue_s := header.get("queue_s"):
-            travel = f"as TCP packets through queues of {1000 * queue_s:g} ms"
+        if header.get("queue_s"):
+            travel = f"as TCP packets through queues of {join_with_and(queues_ms)} ms"
         descriptions.add(f"{_BOTTLENECKS[contention]}, and messages travel {travel}")
         arms.add(arm)
     if not descriptions:

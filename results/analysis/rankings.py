@@ -144,13 +144,13 @@ def format_ratio(ratio: float, *, is_bound: bool) -> str:
 
 
 def describe_ranking(run: Run, goal: str) -> str:
-    """Return the verdict that ranks all arms by their times to ``goal``, or "" without a map of scenarios.
+    """Return the verdict that ranks all arms by their times to ``goal``, or "" without a map.
 
     In each scenario, an arm has its best hyperparameters, even if they are an axis of the map.
     """
-    entries = {entry: values for entry, values in find_map_entries(run).items() if is_scenario(entry)}
-    if not entries:
+    if not (axes := find_map_entries(run)):
         return ""
+    entries = {entry: values for entry, values in axes.items() if is_scenario(entry)}
     arms = dict.fromkeys(trial.arm for trial in select_trials(run, {}))
     cells = [rank_cell(run, cell) for cell in list_cells(entries)]
     ranked = [cell for cell in cells if not isinstance(cell, str) and len(cell) == len(arms)]
@@ -161,20 +161,21 @@ def describe_ranking(run: Run, goal: str) -> str:
     misses = {arm: sum(each.is_bound for each in standings[arm]) for arm in arms}
     order = sorted(arms, key=lambda arm: (misses[arm] > 0, means[arm]))
     clauses = [_describe_mean(arm, means[arm], misses[arm]) for arm in order]
-    scope = "the" if len(ranked) == len(cells) else f"{len(ranked)} of the"
-    verdict = (
-        f"Time to {goal}, relative to the fastest arm: {join_with_and(clauses)} (geometric means over "
-        f"{scope} {len(cells)} scenarios). {_describe_wins(run, ranked)}"
-    )
+    verdict = f"Time to {goal}, relative to the fastest arm: {join_with_and(clauses)}"
+    if entries:
+        scope = "the" if len(ranked) == len(cells) else f"{len(ranked)} of the"
+        verdict += f" (geometric means over {scope} {len(cells)} scenarios)"
+    verdict += f". {_describe_wins(run, ranked, has_scenarios=bool(entries))}"
     if has_hyperparameters(run):
         verdict += (
-            " Each arm has its best hyperparameters in each scenario. They were chosen on the same seeds, "
-            "so use [tune] for an unbiased comparison."
+            f" Each arm has its best hyperparameters{' in each scenario' if entries else ''}. They were "
+            "chosen on the same seeds, so use [tune] for an unbiased comparison."
         )
     if rough := sum(any(each.is_rough for each in cell) for cell in ranked):
+        where = f" in {rough} of the scenarios" if entries else ""
         verdict += (
-            f" These ratios are only rough, because the evaluations are far apart in {rough} of the "
-            "scenarios; set a smaller run.test_every_s."
+            f" These ratios are only rough, because the evaluations are far apart{where}; set a smaller "
+            "run.test_every_s."
         )
     return verdict
 
@@ -187,10 +188,12 @@ def _describe_mean(arm: str, ratio: float, misses: int) -> str:
     return f"{arm}{bound} with missed targets in {misses} {'scenario' if misses == 1 else 'scenarios'}"
 
 
-def _describe_wins(run: Run, cells: Sequence[Sequence[Standing]]) -> str:
+def _describe_wins(run: Run, cells: Sequence[Sequence[Standing]], *, has_scenarios: bool) -> str:
     if len({job.seed for job in run.jobs}) < statistics.MIN_SEEDS_FOR_CI:
         return "A test of significance needs at least three seeds."
     wins = Counter(first.arm for first, *others in cells if not any(each.is_unbeaten for each in others))
+    if not has_scenarios:
+        return f"{next(iter(wins), 'No arm')} is significantly faster than all others."
     if not wins:
         return "In no scenario is one arm significantly faster than all others."
     clauses = join_with_and([f"{arm} in {count}" for arm, count in wins.most_common()])

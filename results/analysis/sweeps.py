@@ -388,8 +388,11 @@ def format_assignments(values: Mapping[str, Any]) -> str:
 def format_choice(run: Run, trial: Trial, values: Mapping[str, Any]) -> str:
     """Format some swept ``values`` of ``trial``, without the keys of an entry that its arm does not use."""
     used = run.resolved["variants"][trial.name]["values"]
-    entries = [", ".join(key for key in map(str.strip, entry.split(",")) if key in used) for entry in values]
-    return format_assignments(dict(zip(entries, values.values(), strict=True)))
+    choice = {}
+    for entry in values:
+        if keys := [key for key in map(str.strip, entry.split(",")) if key in used]:
+            choice[", ".join(keys)] = [used[key] for key in keys] if keys[1:] else used[keys[0]]
+    return format_assignments(choice)
 
 
 def format_assignment(entry: str, value: Any) -> str:

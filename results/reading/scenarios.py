@@ -53,12 +53,20 @@ def tunes_concurrency(resolved: ResolvedRecord) -> bool:
 
 
 def read_swept_values(resolved: ResolvedRecord, arm: str) -> dict[str, Any]:
-    """Return the value of each entry of the sweep in ``arm``, or None if the entry does not apply to it."""
+    """Return the value of each entry of the sweep in ``arm``, or None if the entry does not apply to it.
+
+    If the arm uses only some keys of an entry, its value is the first combination that agrees in these keys.
+    """
     variant = resolved["variants"][arm]["values"]
     result: dict[str, Any] = {}
-    for entry in resolved["sweep"]:
-        values = [variant[key] for key in map(str.strip, entry.split(",")) if key in variant]
-        result[entry] = values[0] if len(values) == 1 else values or None
+    for entry, rows in resolved["sweep"].items():
+        keys = [key.strip() for key in entry.split(",")]
+        used = {place: variant[key] for place, key in enumerate(keys) if key in variant}
+        if len(keys) == 1 or not used:
+            result[entry] = used.get(0)
+            continue
+        agreeing = (row for row in rows if all(row[place] == value for place, value in used.items()))
+        result[entry] = next(agreeing, [variant.get(key) for key in keys])
     return result
 
 

@@ -302,3 +302,10 @@ def test_unequal_tuning_is_reported_unless_the_run_has_the_same_difference(time_
     monkeypatch.setattr(fairness, "find_tuning_run", lambda run: tuning)
     (warning,) = fairness.describe_unequal_conditions(make_timed_run({("a", 1): 1, ("b", 1): time_s}))
     assert warning.startswith(f"{subject} differ in processor speed")
+
+
+def test_assumptions_list_the_lengths_of_the_queues():
+    header = {"contention": "both", "tcp": True}
+    headers = {("a", 1): header | {"queue_s": 0.05}, ("b", 1): header | {"queue_s": 0.02}}
+    run = make_run(network=make_network(headers=headers))
+    assert "through queues of 20 and 50 ms." in assumptions.describe_network_assumptions(run)

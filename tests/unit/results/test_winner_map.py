@@ -10,8 +10,10 @@ import pytest
 
 from decentral.results.analysis.rankings import rank_cell
 from decentral.results.analysis.sweeps import describe_boundary_optima, select_hyperparameters
+from decentral.results.plots.sweep_figure import plot_sweep_metric
 from decentral.results.plots.winner_map import plot_winner_map
 from decentral.results.reporting.headline import build_headline, explain_headline
+from decentral.results.reporting.sweep_tables import build_sweep_table
 from tests.support.hand_made_runs import ARM_NAMES, make_curve_run, make_network, make_table
 
 TIMES = "\N{MULTIPLICATION SIGN}"
@@ -190,3 +192,26 @@ def test_the_edge_of_a_joint_grid_is_named():
     assert describe_boundary_optima(make_sweep(variants, {"train.lr, network.concurrency": rows})) == [
         "One is best with the largest train.lr that was tried, 0.01: add larger values to the sweep"
     ]
+
+
+def test_a_sweep_of_two_hyperparameters_ranks_the_arms_at_their_best():
+    sweep = {"train.lr": [1, 2], "train.batch": [4, 8]}
+    cells = [dict(zip(sweep, values, strict=True)) for values in product(*sweep.values())]
+    times = {"One": [30, 5, 30, 30], "Two": [20, 20, 20, 16]}
+    variants = [
+        (arm, cell, [time] * 3) for arm in times for cell, time in zip(cells, times[arm], strict=True)
+    ]
+    expected = f"One 1.00 and Two {(15 * 16 / (4 * 5)) ** 0.5:.2f}. One is significantly faster"
+    assert expected in build_headline(make_sweep(variants, sweep))
+
+
+def test_an_arm_that_uses_some_keys_of_an_entry_is_compared_and_tabulated():
+    sweep = {"train.lr": [1, 2], "network.fast_mbps, fragments.count": [[8, 2], [32, 4]]}
+    variants = []
+    for lr, (mbps, count) in product(*sweep.values()):
+        values = {"train.lr": lr, "network.fast_mbps": mbps}
+        variants += [("Whole", values, [16] * 3), ("Split", values | {"fragments.count": count}, [5] * 3)]
+    run = make_sweep(variants, sweep)
+    assert "Split 1.00 and Whole 3.46 (geometric means over the 2 scenarios)" in build_headline(run)
+    assert [[cell.text[:2] for cell in row[2:]] for row in build_sweep_table(run).rows] == [["70", "70"]] * 4
+    assert plot_sweep_metric(run) is not None
