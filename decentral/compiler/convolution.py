@@ -70,7 +70,9 @@ def convolution_backward(
         grad_x, grad_weight = winograd.compute_gradients(
             program, gradient, x, weight, padding, for_input=output_mask[0]
         )
-    if output_mask[0] and not is_winograd:
+    elif output_mask[0] and max(steps) > 1 and not program.is_legacy:
+        grad_x = _spread_gradient(program, gradient, x, weight, (steps, padding, dilation))
+    elif output_mask[0]:
         reach = [spacing * (size - 1) for spacing, size in zip(dilation, kernel_size, strict=True)]
         before = [extent - margin for extent, margin in zip(reach, padding, strict=True)]
         if min(before) < 0:
@@ -85,6 +87,26 @@ def convolution_backward(
     if output_mask[2]:
         grad_bias = program.reduce(identity, gradient, over=(0, 2, 3)).view((gradient.shape[1],))
     return grad_x, grad_weight, grad_bias
+
+
+def _spread_gradient(
+    program: Program, gradient: Tensor, x: Tensor, weight: Tensor, geometry: tuple[Pair, Pair, Pair]
+) -> Tensor:
+    """Return the input gradient of a strided convolution, as a sum over the positions in its kernel.
+
+    A convolution of the dilated ``gradient`` would mostly multiply zeros.
+    """
+    steps, padding, dilation = geometry
+    kernel_size = static_shape(weight.shape[2:])
+    sides = [side + 2 * margin for side, margin in zip(static_shape(x.shape[2:]), padding, strict=True)]
+    out = program.map(identity, 0.0, into=program.allocate((*x.shape[:2], *sides)))
+    part = program.allocate((*x.shape[:2], *gradient.shape[2:]))
+    taps = _window_elements(weight, kernel_size, (1, 1), (1, 1))
+    for tap, pixels in zip(taps, _window_elements(out, kernel_size, steps, dilation), strict=True):
+        program.einsum("boyx,ocij->bcyx", gradient, tap, into=part)
+        program.update(pixels, add, part)
+    start = sum(margin * stride for margin, stride in zip(padding, out.strides[2:], strict=True))
+    return replace(out, shape=x.shape, offset=start)
 
 
 def max_pool(

@@ -46,6 +46,9 @@ _CHANNEL_MULTIPLE = 16
 """The channels fill whole SIMD vectors. With fewer, the transforms would cost more than they save."""
 _MIN_TILES = 16
 """The fewest tiles in a batch for which it pays to transform the filters."""
+_MIN_TILES_OF_WIDE_LAYERS = 128
+_MAX_CACHED_FLOATS = 150_000
+"""A layer is wide if its transformed filters have more values, so that they do not stay in the cache."""
 _MIN_SAVING = 2.5
 """The factor by which the multiplications must shrink. Tiles that extend beyond the image lower it."""
 _GROUP_FLOATS = 1 << 15
@@ -102,10 +105,12 @@ def is_faster(
         return False
     sides = _find_output_sides(x, size, padding)
     tiles = prod(map(_count_tiles, sides))
+    is_wide = channels * outputs * (size + _TILE - 1) ** 2 > _MAX_CACHED_FLOATS
+    min_tiles = _MIN_TILES_OF_WIDE_LAYERS if is_wide else _MIN_TILES
     return (
         channels % _CHANNEL_MULTIPLE == outputs % _CHANNEL_MULTIPLE == 0
         and tiles > 1
-        and tiles * program.max_batch_size >= _MIN_TILES
+        and tiles * program.max_batch_size >= min_tiles
         and prod(sides) * size**2 >= _MIN_SAVING * tiles * (size + _TILE - 1) ** 2
     )
 

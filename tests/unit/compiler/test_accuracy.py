@@ -22,6 +22,7 @@ CONVOLUTIONS = {  # batch, channels, outputs, height, width, filter size, paddin
     "no padding": (3, 16, 48, 18, 14, 3, (0, 0), True),
     "unequal padding": (3, 48, 16, 11, 16, 5, (4, 1), True),
     "a batch of one": (1, 16, 16, 16, 16, 5, (2, 2), True),
+    "many channels, few tiles": (4, 128, 128, 7, 7, 3, (1, 1), False),
     "many channels": (32, 128, 64, 8, 8, 5, (2, 2), True),
     "one channel": (64, 1, 32, 28, 28, 5, (2, 2), False),
     "one output": (64, 16, 1, 28, 28, 3, (1, 1), False),

@@ -157,6 +157,19 @@ def test_convolution(tmp_path, seed, stride, padding, dilation):
     assert_matches_torch(tmp_path, add_gradients(convolution), *tensors, unbatched=(1, 2), tolerance=2e-4)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("channels", "kernel", "stride", "padding", "dilation"),
+    [(17, (3, 2), (2, 3), (1, 0), 1), (1, (1, 1), 2, 0, 1), (3, (4, 4), 4, 0, 1), (8, (2, 3), (1, 2), 3, 2)],
+)
+def test_strided_convolution(tmp_path, *, channels, kernel, stride, padding, dilation):
+    def convolution(x, weight):
+        return functional.conv2d(x, weight, None, stride, padding, dilation)
+
+    tensors = normal(BATCH_SIZE, channels, 7, 10), normal(6, channels, *kernel)
+    assert_matches_torch(tmp_path, add_gradients(convolution), *tensors, unbatched=(1,), tolerance=2e-4)
+
+
 POOLING = {
     "max 2": lambda x: functional.max_pool2d(x, 2),
     "max 3 overlapping": lambda x: functional.max_pool2d(x, 3, 2, 1),
