@@ -6,6 +6,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from decentral import __version__
 from decentral.errors import ConfigError
 from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage
@@ -101,6 +102,9 @@ def _find_same_run(study: Study, options: RunOptions, display: Progress) -> RunS
         if (difference := find_run_difference(status.run, identities)) is None:
             return status
         causes.append(f"{difference} ({status.name})")
+    if (runs[0].manifest.get("versions") or {}).get("decentral") != __version__:
+        advice = f"to continue that run instead, use decentral resume {runs[0].run}"
+        causes.append(f"another version of decentral made the earlier run; {advice}")
     causes.append(f"the earlier run has different settings or seeds ({runs[0].name})")
     display.show(Note(f"resume=True starts a new run: {causes[0]}"))
     return None

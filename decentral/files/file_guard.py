@@ -53,12 +53,17 @@ class FileGuard:
         sys.addaudithook(self._check)
 
     @contextmanager
-    def protect(self) -> Iterator[None]:
-        """Protect the files inside the block."""
+    def protect(self, *, needs_output: bool = False) -> Iterator[None]:
+        """Protect the files inside the block.
+
+        With ``needs_output``, the commands whose output the code captures do run. An empty output would give
+        the code wrong values.
+        """
         start = subprocess.Popen.__init__
 
         def start_or_skip(process: Any, args: Any, *others: Any, **options: Any) -> None:
-            if self._is_active and _is_called_by_user():
+            is_needed = needs_output and options.get("stdout") == subprocess.PIPE
+            if self._is_active and not is_needed and _is_called_by_user():
                 self.refusals += 1
                 args = [sys.executable, "-I", "-S", "-c", ""]
                 options |= {"shell": False, "executable": None}

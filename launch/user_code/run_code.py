@@ -147,7 +147,9 @@ def use_run_code(
         show(Note(f"the run continues with its own copy of {names}; resume --current-code uses your edits"))
     if original is None or edited or stored.script or _has_other_working_folder(stored, original):
         out = run.resolve().parents[1 if run.name == TUNING else 0]
-        with use_unpacked(stored, shared, lambda text: show(Note.warning(text)), original, out=out) as base:
+        with use_unpacked(
+            stored, shared, lambda text: show(Note.warning(text)), original, out=out, continues_logs=True
+        ) as base:
             yield replace(code, unpacked=base)
     else:
         make_recorded_importable(arms, manifest)

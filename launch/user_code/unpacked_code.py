@@ -38,6 +38,7 @@ def use_unpacked(
     original: Path | None = None,
     *,
     out: Path = RUNS,
+    continues_logs: bool = False,
 ) -> Iterator[Path]:
     """Unpack ``code``, import the user's modules from there inside the block, and yield the folder.
 
@@ -48,6 +49,7 @@ def use_unpacked(
         original: the folder from which the code was copied. If it is given, the code also sees the other
             files there, and the files that the code creates end up there.
         out: where to create a folder for all other files that the jobs write.
+        continues_logs: whether the jobs append to the existing files that a script has opened.
     """
     watch_opened_files()
     levels = original.parts[1:][-_LINKED_LEVELS:] if original else ()
@@ -59,7 +61,9 @@ def use_unpacked(
         known = {place: {*os.listdir(place), "__pycache__"} for place in folders}
         top = (base, *base.parents)[len(levels)]
         out = out.absolute()
-        stack.enter_context(_use_code(code, base, has_only_copies=original is None))
+        stack.enter_context(
+            _use_code(code, base, has_only_copies=original is None, continues_logs=continues_logs)
+        )
         stack.callback(_keep_written_files, top, _list_files(top), out, warn)
         for place, folder in folders.items():
             stack.callback(_move_new_files, place, folder, known[place])
@@ -182,7 +186,7 @@ def _is_link(folder: Path) -> bool:
 
 
 @contextmanager
-def _use_code(code: UserCode, base: Path, *, has_only_copies: bool) -> Iterator[None]:
+def _use_code(code: UserCode, base: Path, *, has_only_copies: bool, continues_logs: bool) -> Iterator[None]:
     """Make this process and its children import the user's code from ``base`` inside the block."""
     with ExitStack() as stack:
         stack.enter_context(use_arguments(code.arguments))
@@ -205,7 +209,10 @@ def _use_code(code: UserCode, base: Path, *, has_only_copies: bool) -> Iterator[
         abandoned = []
         if code.script is not None:
             stack.callback(sys.modules.__setitem__, "__main__", sys.modules["__main__"])
-            abandoned = _execute_script(base / code.script)
+            guard = FileGuard()
+            abandoned = _execute_script(base / code.script, guard)
+            if continues_logs:
+                guard.reconnect_files()
         try:
             yield
         except ConfigError as error:
@@ -227,7 +234,7 @@ def _set_variable(name: str, value: str) -> Iterator[None]:
         os.environ.update({} if previous is None else {name: previous})
 
 
-def _execute_script(path: Path) -> list[str]:
+def _execute_script(path: Path, guard: FileGuard) -> list[str]:
     """Execute the extract of a script as the module ``__main__``, which then has the run's classes.
 
     A statement is abandoned if it fails because of the file guard, and so are those that need its result.
@@ -236,14 +243,15 @@ def _execute_script(path: Path) -> list[str]:
     module = sys.modules["__main__"] = ModuleType("__main__")
     module.__file__ = str(path)
     flags = 0
-    guard = FileGuard()
     abandoned = []
     for statement in ast.parse(path.read_bytes()).body:
         refusals = guard.refusals
+        is_bare_command = ast.unparse(statement).startswith(("subprocess.", "os.popen("))
+        protection = guard.protect(needs_output=not is_bare_command)
         try:
             code = compile(ast.Module([statement], []), path, "exec", flags, dont_inherit=True)
             flags |= code.co_flags & annotations.compiler_flag
-            with nullcontext() if isinstance(statement, ast.Import | ast.ImportFrom) else guard.protect():
+            with nullcontext() if isinstance(statement, ast.Import | ast.ImportFrom) else protection:
                 exec(code, vars(module))  # noqa: S102
         except IMPORT_FAILURES as error:
             if guard.refusals == refusals and not (refusals and isinstance(error, NameError)):
@@ -252,7 +260,6 @@ def _execute_script(path: Path) -> list[str]:
                     f"{error}); provide what it needs, or, {ADVICE}"
                 ) from error
             abandoned.append(ast.unparse(statement).partition("\n")[0])
-    guard.reconnect_files()
     return abandoned
 
 

@@ -80,13 +80,16 @@ fail(stop="1 6 fail")
 train(2)
 train(seeds=[7])
 pathlib.Path("helper.py").write_text("from decentral.tasks.synthetic import Quadratic as Task  # edited")
-train()
+manifest = train().folder / "manifest.json"
+manifest.write_text(manifest.read_text().replace(dc.__version__, "0.4.0"))
+train(seeds=[8])
 """
     output = run_script(tmp_path, code)
     for cause in ("different settings or data", "different settings or seeds", "different code"):
         assert cause in output
+    assert "another version of decentral made the earlier run" in output
     assert "resuming" not in output
-    assert len([*tmp_path.glob("out/*")]) == 4
+    assert len([*tmp_path.glob("out/*")]) == 5
 
 
 @pytest.mark.exhaustive

@@ -110,6 +110,8 @@ def set_up():
     logger.addHandler(logging.FileHandler({str(tmp_path / "train.log")!r}, mode="w"))
     return logger
 log = set_up()
+subprocess.check_output("echo started > {tmp_path / "notes.txt"}", shell=True)
+SCALE = float(subprocess.check_output("echo 0.25", shell=True))
 pathlib.Path("snapshots").mkdir()
 """
     writes = """node.train(1)
@@ -128,6 +130,9 @@ pathlib.Path("snapshots").mkdir()
     assert [file.read_text() for file in files[:2]] == ["finished\n"] * 2
     assert files[2].read_text().startswith("finished\nround")
     assert "round 5" in files[2].read_text()
+    log = files[2].read_text()
+    call(tmp_path, "repeat", min(tmp_path.glob("out/script-*")), "--out", "repeated", "--no-report")
+    assert files[2].read_text() == log
 
 
 def test_bookkeeping_in_the_settings_causes_only_a_warning(tmp_path: Path) -> None:
