@@ -26,6 +26,7 @@ from decentral.launch.hosts.requirements import (
     count_local_jobs,
     count_split_jobs,
 )
+from decentral.launch.hosts.spread import find_eligible_hosts
 from decentral.launch.plan.host_rounding import find_needed_placements, find_stored_spread, plan_safe_turns
 from decentral.launch.plan.host_speeds import add_speeds, describe_slow_hosts
 from decentral.launch.plan.idle_cores import suggest_threads
@@ -221,7 +222,8 @@ def _spread_jobs(
     if _may_compile(specs):
         _warn_about_code_caches(facts, display)
     measurements = cluster.prepare_measurements(interruption)
-    facts = add_speeds(specs, hosts, facts, measurements)
+    eligible = find_eligible_hosts(specs, hosts, facts, options.spread, inline=inline)
+    facts = add_speeds(specs, hosts, facts, measurements, eligible)
     stored: Mapping[tuple[str, int], StoredPlacement] = {}
     if options.repeats is not None:
         stored = find_needed_placements(options.repeats.original, specs, hosts, facts, measurements)

@@ -1,7 +1,8 @@
 """Find out whether a job has failed because of its host, by trying the job on the other hosts.
 
-If a job fails at once, the host that reported the error is under suspicion, and jobs avoid that host. If the
-job then succeeds elsewhere, the suspicion is confirmed. If the job fails there too, its hosts are cleared.
+If a job fails at once, the host that reported the error is under suspicion, and whole jobs avoid that host.
+If the job fails on the other hosts too, its hosts are cleared. If it succeeds, the host gets a second chance,
+because the error may have been transient. A host that fails again is bad, and all jobs avoid it.
 """
 
 from __future__ import annotations
@@ -26,12 +27,14 @@ class _History:
         trained: the hosts on which a node has finished a round in the current attempt.
         killers: for each attempt that ended with a killed process, the host of that process.
         causes: why the job has failed on each suspected host.
+        second_chances: the hosts that had their second chance when the job was tried on them.
     """
 
     first_error: str | None = None
     trained: set[str] = field(default_factory=set)
     killers: list[str] = field(default_factory=list)
     causes: dict[str, str] = field(default_factory=dict)
+    second_chances: set[str] = field(default_factory=set)
 
 
 class HostFaults:
@@ -41,6 +44,8 @@ class HostFaults:
         self._histories = defaultdict[tuple[str, int], _History](_History)
         self._suspects: dict[str, set[tuple[str, int]]] = defaultdict(set)
         """For each host, the jobs because of which it is avoided."""
+        self._second_chances: set[str] = set()
+        self._bad_hosts: set[str] = set()
         self._failing_code: set[tuple[str, str]] = set()
         """The algorithms and tasks with which a job has failed on all hosts. They get no further retries."""
 
@@ -48,6 +53,7 @@ class HostFaults:
         history = self._histories[job.arm.name, job.seed]
         history.first_error = None
         history.trained.clear()
+        history.second_chances |= self._second_chances - history.causes.keys()
 
     def record_message(self, job: Job, host: str, message: protocol.FromAgent) -> None:
         """Record a control message that ``host`` has sent about ``job``."""
@@ -57,11 +63,16 @@ class HostFaults:
         elif history.first_error is None and _is_error_of_sender(message):
             history.first_error = host
 
-    def select_hosts(self, job: Job, names: Iterable[str]) -> list[str]:
-        """Return those of the hosts ``names`` that ``job`` should use. This is all of them if all are bad."""
+    def select_hosts(self, job: Job, names: Iterable[str], *, is_split: bool = False) -> list[str]:
+        """Return those of the hosts ``names`` that ``job`` should use. This is all of them if all are bad.
+
+        A split job ignores the suspicions of other jobs, because it keeps its hosts after they are cleared.
+        """
         names = list(names)
-        trusted = [name for name in names if not self._suspects[name]]
-        return trusted or self.list_untried(job, names) or names
+        untried = self.list_untried(job, names)
+        good = [name for name in untried if name not in self._bad_hosts]
+        trusted = [name for name in good if is_split or not self._suspects[name]]
+        return trusted or good or untried or names
 
     def list_untried(self, job: Job, names: Iterable[str]) -> list[str]:
         """Return those of the hosts ``names`` on which ``job`` has not failed."""
@@ -91,12 +102,22 @@ class HostFaults:
         if len(history.causes) > 1:
             self._failing_code.add((job.arm.algorithm.name, job.arm.data.name))
 
-    def confirm(self, job: Job, outcome: Outcome) -> dict[str, str]:
-        """Record that ``job`` is done, and return why it could not run on other hosts, by host name."""
+    def confirm(self, job: Job, outcome: Outcome) -> list[str]:
+        """Record that ``job`` is done, and return warnings about the other hosts on which it has failed."""
         history = self._histories.pop((job.arm.name, job.seed), _History())
-        for host in outcome.placement:
+        warnings = []
+        for host, cause in sorted(history.causes.items()):
             self._suspects[host].discard((job.arm.name, job.seed))
-        return {host: cause for host, cause in history.causes.items() if host not in outcome.placement}
+            if host in outcome.placement or host in self._bad_hosts:
+                continue
+            evidence = f"{job.spec.name} failed there but not on other hosts ({cause})"
+            if host in history.second_chances:
+                self._bad_hosts.add(host)
+                warnings.append(f"host {host} is left out of the run, because {evidence}")
+            elif host not in self._second_chances:
+                self._second_chances.add(host)
+                warnings.append(f"host {host} may be faulty, because {evidence}")
+        return warnings
 
 
 def _is_error_of_sender(message: protocol.FromAgent) -> bool:

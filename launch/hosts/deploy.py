@@ -219,6 +219,9 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     datasets, dataset_copies, dataset_bytes = _plan_datasets(
         facts, () if data_copy else software.needed_data.datasets
     )
+    if not host.share and facts["disk_free"] < sum(dataset_bytes.values()) * 9 // 8:
+        # The host gets no nodes, so it must not stop the run. An observer that fails there moves elsewhere.
+        datasets, dataset_copies, dataset_bytes = _plan_datasets(facts, ())
     copies |= data_copy | dataset_copies
     cache = None if host.folder is None else f"{folder}/{remote.CACHE_FOLDER}"
     paths = HostPaths(
@@ -294,7 +297,7 @@ def _find_data_problems(host: Host, facts: Mapping[str, Any], data: str | None) 
     """Yield a message for each folder that the user has named and ``host`` lacks."""
     if host.data is not None and data is None:
         yield f"data = {host.data!r} is not a folder on that host; copy the datasets there, or remove data"
-    for name in facts.get("missing_folders", ()):
+    for name in facts.get("missing_folders", ()) if host.share else ():
         hint = "copy the dataset there, or put it into this machine's data folder and use a relative path"
         yield f"it lacks {name}, and a dataset with an absolute path is not copied; {hint}"
 

@@ -38,8 +38,17 @@ _NEGLIGIBLE_S = 2.0
 """The speeds are ignored if the slowest host alone would need less than this time for all training."""
 
 
-def add_speeds(jobs: Sequence[JobSpec], hosts: Hosts, facts: _Facts, measurements: Measurements) -> _Facts:
-    """Time the training of the longest job on the ``hosts``, and return their ``facts`` with the results."""
+def add_speeds(
+    jobs: Sequence[JobSpec],
+    hosts: Hosts,
+    facts: _Facts,
+    measurements: Measurements,
+    names: Sequence[str] = (),
+) -> _Facts:
+    """Time the training of the longest job on the ``hosts``, and return their ``facts`` with the results.
+
+    ``names`` selects the hosts that can get work. By default, all hosts are timed.
+    """
     longest = max(jobs, key=estimate_work)
     has_assigned_nodes = any(host.has_assigned_nodes for host in hosts.hosts)
     has_stated_speeds = any(host.share and "share" in host.model_fields_set for host in hosts.hosts)
@@ -48,7 +57,7 @@ def add_speeds(jobs: Sequence[JobSpec], hosts: Hosts, facts: _Facts, measurement
     if not can_be_timed(longest) or any(job.depends_on_machine_speed for job in jobs):
         return facts
     try:
-        sample_s = measurements.time_sample(longest)
+        sample_s = measurements.time_sample(longest, names)
     except RunFailed:  # The jobs will fail for the same reason, and report it.
         return facts
     result = {name: dict(facts.get(name, {})) for name in (host.name for host in hosts.hosts)}
@@ -114,7 +123,8 @@ def divide_nodes(
     """Return the ``node_share`` of each slow host.
 
     If nodes wait for each other, every slow step delays the job. Slow hosts therefore get nodes only if that
-    delay is small, or if they can take a large part of the work.
+    delay is small, or if they can take a large part of the work. All hosts keep equal shares if that is
+    faster.
 
     Args:
         nodes: the nodes of a job.
@@ -135,6 +145,9 @@ def divide_nodes(
             break
         used = {name: speed for name, speed in used.items() if speed != min(useless)}
     fast_nodes_per_core = (nodes - sum(counts.values())) / fast_cores
+    equal_round = ceil(parallel_jobs * nodes / sum(cores.values())) / min(core_speeds.values(), default=1)
+    if equal_round < parallel_jobs * fast_nodes_per_core:
+        return dict.fromkeys(core_speeds, 1.0)
     return {name: counts.get(name, 0) / cores[name] / fast_nodes_per_core for name in core_speeds}
 
 
@@ -190,4 +203,5 @@ def describe_slow_hosts(
             effect = f"so it gets {count or 'none'} of the {longest.arm.nodes} nodes"
         elif split:
             effect = "but the other hosts have no room for its nodes"
-        yield f"host {name} trains {1 / speed:.1f} times slower than the fastest host, {effect}"
+        advice = "if it is only briefly busy, set share = 1 in the hosts file"
+        yield f"host {name} trains {1 / speed:.1f} times slower than the fastest host, {effect}; {advice}"

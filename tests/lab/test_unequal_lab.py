@@ -191,7 +191,7 @@ def test_no_job_fails_because_one_host_cannot_load_the_task(spread, lab3, tmp_pa
     experiment = experiment.replace("degree = 1", "degree = 2")
     with Run(tmp_path, experiment, "--hosts", hosts, "--spread", spread) as run:
         assert run.wait_for_exit(300) == 0, run.output
-    assert run.output.count("WARNING: host h2 is left out of the run") == 1
+    assert run.output.count("WARNING: host h2 may be faulty") == 1
     for job in run.manifest["jobs"]:
         assert "h2" not in job["placement"]
         assert sorted(node for text in job["placement"].values() for node in parse_ranges(text)) == [

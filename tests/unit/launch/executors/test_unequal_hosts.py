@@ -124,10 +124,12 @@ ERRORS = [protocol.ErrorReport("no data", 2), protocol.Failed(0, "no data"), pro
 @pytest.mark.parametrize("error", ERRORS)
 def test_no_job_fails_because_of_hosts_on_which_all_jobs_fail_at_once(error, whole, fleet):
     start_hosts(fleet, "abc", whole=whole, cores=1)
-    assert run_jobs(fleet, 20, lambda name: [error] * (name != "b")) == ["done"] * 20
-    assert len(fleet.loops) <= 20 + 2 * 8  # Only the first eight jobs reach the two bad hosts.
+    assert run_jobs(fleet, 40, lambda name: [error] * (name != "b")) == ["done"] * 40
+    assert len(fleet.loops) <= 40 + 2 * 2 * 8  # Two waves of eight jobs reach the two bad hosts.
     warnings = sorted(fleet.display.host_differences)
-    assert [warning[:29] for warning in warnings] == [f"host {name} is left out of the run" for name in "ac"]
+    states = ("is left out of the run", "may be faulty")
+    expected = [f"host {name} {state}" for name in "ac" for state in states]
+    assert [warning.partition(",")[0] for warning in warnings] == expected
     assert all(warning.endswith("failed there but not on other hosts (no data)") for warning in warnings)
 
 
@@ -175,3 +177,13 @@ def test_an_absent_host_is_left_out_with_one_warning(fleet):
     text = "host b does not answer, and is left out of the run (no route to host)"
     assert fleet.display.notes == [f"WARNING: {text}"]
     assert set(fleet.display.host_differences) == {text}
+
+
+@pytest.mark.parametrize("whole", [True, False])
+def test_a_host_stays_in_use_after_a_transient_error(whole, fleet):
+    start_hosts(fleet, "abc", whole=whole, cores=1)
+    errors = {"a": ERRORS[:1]}
+    assert run_jobs(fleet, 20, lambda name: errors.pop(name, [])) == ["done"] * 20
+    assert {name for loop in fleet.loops[-8:] for name in loop.hosts} == set("abc")
+    if not whole:  # Only the job that has failed avoids the host.
+        assert sum(len(loop.hosts) < 3 for loop in fleet.loops) == 1

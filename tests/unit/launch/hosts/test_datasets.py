@@ -74,11 +74,11 @@ def need(*tasks: object) -> NeededData:
 
 
 def plan_elsewhere(
-    needed: NeededData, home: Path, kind: HostKind | None = None, **facts: Any
+    needed: NeededData, home: Path, kind: HostKind | None = None, share: float = 1, **facts: Any
 ) -> DeploymentPlan:
     """Return the plan for a host that has the launcher's software, but none of its data."""
     kind = kind or Ssh()
-    host = Host(name="h1", folder=str(home))
+    host = Host(name="h1", folder=str(home), share=share)
     software = Software(needed_data=needed)
     request = software.look_request(kind, host)
     for query in request["datasets"].values():
@@ -120,6 +120,11 @@ def test_a_changed_dataset_gets_a_new_copy_without_the_old_files(data: Path) -> 
 def test_a_full_disk_is_refused_before_the_copy(tmp_path: Path) -> None:
     (problem,) = plan_elsewhere(need(Femnist()), tmp_path, disk_free=5).problems
     assert problem.startswith("its datasets need 1 MiB, but")
+
+
+def test_a_host_without_nodes_needs_no_room_for_a_dataset(tmp_path: Path) -> None:
+    plan = plan_elsewhere(need(Femnist()), tmp_path, share=0, disk_free=5, missing_folders=["/data"])
+    assert (plan.problems, plan.copies) == ([], {})
 
 
 def test_slurm_copies_nothing(tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ def test_a_slow_host_gets_fewer_nodes_and_is_named(slowdown, count):
     facts = add_speeds(jobs, hosts, {}, GivenMeasurements(hosts, slowdowns={"h2": slowdown}))
     [line] = describe_slow_hosts(jobs, hosts, facts, split=True)
     assert line.startswith(f"host h2 trains {slowdown:.1f} times slower than the fastest host, ")
-    assert line.endswith(f"so it gets {count} of the 24 nodes")
+    assert f"so it gets {count} of the 24 nodes;" in line
 
 
 @pytest.mark.parametrize("slowdown", [1.5, 3, 10])
@@ -165,3 +165,19 @@ def test_a_repetition_is_placed_anew_if_the_stored_placement_is_useless(host_cou
 def test_a_share_of_one_in_the_hosts_file_keeps_the_placement_equal():
     measurements = GivenMeasurements(make_hosts(3, 2, share=1), slowdowns={"h2": 10})
     assert count_nodes(place(make_jobs([100], nodes=6), measurements)) == {"h1": 2, "h2": 2, "h3": 2}
+
+
+@pytest.mark.parametrize("slowdown", [1.28, 1.45, 1.8])
+@pytest.mark.parametrize(("nodes", "cores"), [(16, 2), (60, 8), (24, 1)])
+def test_two_slow_hosts_of_four_are_used_at_least_as_well_as_with_equal_shares(nodes, cores, slowdown):
+    slowdowns = {"h3": slowdown, "h4": slowdown}
+    measurements = GivenMeasurements(make_hosts(4, cores), slowdowns=slowdowns)
+    counts = count_nodes(place(make_jobs([100], nodes=nodes), measurements))
+    longest = max(count / cores * slowdowns.get(name, 1) for name, count in counts.items())
+    assert longest <= ceil(nodes / 4 / cores) * slowdown
+
+
+def test_a_host_that_can_get_no_work_is_not_timed():
+    hosts = make_hosts(3, 2)
+    facts = add_speeds(make_jobs([100], nodes=6), hosts, {}, GivenMeasurements(hosts), ["h1", "h3"])
+    assert [name for name in facts if "sample_s" in facts[name]] == ["h1", "h3"]

@@ -83,7 +83,7 @@ def test_jobs_that_must_be_split_are_refused_behind_a_firewall():
 
 def test_jobs_stay_whole_if_a_host_cannot_train():
     class Failing(GivenMeasurements):
-        def time_sample(self, job):
+        def time_sample(self, job, names=()):
             raise RunFailed("host h2: the dataset is missing\nmore details")
 
     choice = choose(make_jobs([4], nodes=12), Failing(make_hosts(3, 2)))
