@@ -1,8 +1,8 @@
 """Decide when a node counts in the metrics over nodes. The report and running jobs share this rule.
 
 A node counts from its first join until an outage without an end. A node that is temporarily offline still
-counts, even if the job ends before the node returns. If all nodes leave, the last ones still count, so that
-the job has a final result.
+counts, even if the job ends before the node returns. If all nodes leave, they all continue to count, so
+that the job has a final result.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ def find_memberships(away_s: Mapping[int, Sequence[float]], limit_s: float | Non
         limit_s: the job's time limit. A node neither joins nor leaves at or after this time.
     """
     periods = {node: _find_period(times_s, limit_s) for node, times_s in away_s.items()}
-    last_s = max((period.leave_s for period in periods.values() if period.join_s < inf), default=inf)
-    periods |= {node: Membership(each.join_s) for node, each in periods.items() if each.leave_s == last_s}
+    if not any(period.join_s < period.leave_s == inf for period in periods.values()):
+        periods = {node: Membership(period.join_s) for node, period in periods.items()}
     return {node: period for node, period in periods.items() if period != ALWAYS_COUNTS}
 
 

@@ -44,12 +44,10 @@ class Path(NamedTuple):
         points: an array of shape (k, 3) with k > 0. Each row has a time in seconds, and x and y in meters.
             The times increase.
         absences: the start and end of each interval in which the node is offline, in seconds.
-        leaves: whether the node never returns from its last absence, which then ends with the job.
     """
 
     points: Floats
     absences: Sequence[tuple[float, float]] = ()
-    leaves: bool = False
 
 
 class Contacts:
@@ -165,6 +163,8 @@ def find_contacts(paths: Sequence[Path], range_m: float, until_s: float) -> Cont
     summary = f"on average {period}, a node has {mean_in_range:.2g} other nodes in range"
     if count:
         summary += f"; half of the {count:,} contacts last longer than {np.median(durations_s):.3g} s"
+    if any(end_s >= until_s for path in paths for _, end_s in path.absences):
+        summary += "; nodes that have left the trace still count in the metrics, with their last models"
     all_ns = np.rint(all_s * NS_PER_S).astype(np.int64)
     all_ns[1, all_ns[1] >= round(until_s * NS_PER_S)] = INFINITE_NS
     return Contacts(n, all_ns, np.hstack(pairs), summary)

@@ -515,8 +515,7 @@ class RunSettings(Settings):
             the target stays the same, but the report has no final metric for such a job. This key needs
             emulated time. See docs/guides/sweeps.md.
         rules: the release whose rules the run follows. With `0.4.0`, models train with that release's engines
-            and arithmetic, which are slower and round differently. Nodes that leave a mobility trace still
-            count in the metrics. decentral sets this key for older runs.
+            and arithmetic, which are slower and round differently. decentral sets this key for older runs.
         legacy_sending: whether to send as version 0.3.0 did. Over TCP, a sender then waits for a receipt
             after every message. Nodes send to the lowest ID first. decentral sets this key for older runs.
         legacy_models: whether a custom algorithm sees its models as in version 0.3.0. With `uses_torch`,

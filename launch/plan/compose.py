@@ -541,12 +541,11 @@ def _build_timeline(
         paths, node_contacts, radio = cache(
             partial(_build_mobility, arm, seeds, cache), "moves", *mobility_key
         )
-        for node, path in enumerate(paths):
-            spans: list[tuple[float, float | None]] = list(path.absences)
-            if path.leaves and arm.run.rules != "0.4.0":
-                spans[-1] = spans[-1][0], None
-            for from_s, until_s in spans:
-                periods.append(("mobility", Period(from_s=from_s, until_s=until_s, nodes=(node,), away=True)))
+        periods += [
+            ("mobility", Period(from_s=from_s, until_s=until_s, nodes=(node,), away=True))
+            for node, path in enumerate(paths)
+            for from_s, until_s in path.absences
+        ]
     notes = [] if node_contacts is None else [f"mobility: {node_contacts.summary}"]
     for number, period in enumerate(arm.timeline):
         key = f"timeline[{number}]"

@@ -44,10 +44,12 @@ def describe_counted_nodes(run: Run) -> str:
     if not run.has_changing_members:
         return ""
     counted, nodes = min((_count_fewest_members(job), job.scored) for job in run.jobs if job.memberships)
+    extent = f", so at times a mean covers only {counted} of {nodes} nodes" if counted < nodes else ""
     return (
-        f"Some nodes join late or leave for good, so at times a mean covers only {counted} of {nodes} nodes. "
-        "A node counts in the metrics from its first join until it leaves for good, also while it is "
-        "temporarily offline. The averaged model and node_avg_all always include all nodes."
+        f"Some nodes join late or leave for good{extent}. "
+        "A node counts from its first join until an outage without an end, unless all nodes have one. Other "
+        "offline nodes still count, as do those that have left a trace. The averaged model and node_avg_all "
+        "always include all nodes."
     )
 
 

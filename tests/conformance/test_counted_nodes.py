@@ -123,7 +123,7 @@ def test_departure_changes_the_mean_of_a_blocked_synchronous_arm(tmp_path: Path)
     assert summarize_jobs(blocked.logs)["nodes"].tolist() == [5]
 
 
-def test_the_mean_starts_with_the_first_join_and_keeps_the_last_nodes_to_leave(tmp_path: Path) -> None:
+def test_the_mean_starts_with_the_first_join_and_keeps_all_nodes_if_all_leave(tmp_path: Path) -> None:
     timeline = [{"until_s": 3.0, "away": True}, {"from_s": 9.0, "away": True}]
     timeline.append({"nodes": [0], "from_s": 5.0, "away": True})
     empty = run_experiment(tmp_path, timeline, target=1e-9, run={"stop_at_target": True}, **DIVSHARE)
@@ -132,8 +132,7 @@ def test_the_mean_starts_with_the_first_join_and_keeps_the_last_nodes_to_leave(t
     (job,) = summarize_jobs(empty.logs).to_dict("records")
     assert (job["basis"], job["nonfinite"], job["time_to_target"]) == ("final evaluation", 0, inf)
     scores = read_scores(empty, inf, final=True)
-    assert job["node_avg"] == pytest.approx(fmean(scores[node] for node in range(1, 6)))
-    assert "only 5 of 6 nodes" in summarize_for_terminal(empty.logs)[2]
+    assert job["node_avg"] == pytest.approx(fmean(scores.values()))
 
 
 def test_scores_mark_the_nodes_that_count(results: Any) -> None:
@@ -177,13 +176,3 @@ def test_divshare_reaches_the_target_with_its_remaining_nodes(tmp_path: Path) ->
     assert seeds["time_to_target"].tolist() == [20, 18, 18]
     assert seeds["node_avg_all"].mean() == pytest.approx(0.7625, abs=0.002)
     assert "from its first join" in (departed.folder / "report.html").read_text(encoding="utf-8")
-
-
-@pytest.mark.parametrize(("rules", "first"), [("0.5.0", 2), ("0.4.0", 0)])
-def test_a_node_leaves_after_its_last_position(rules: str, first: int, tmp_path: Path) -> None:
-    rows = [f"{time_s},{node},0,0" for node in range(6) for time_s in (0, 3 if node < 2 else 19)]
-    (tmp_path / "positions.csv").write_text("\n".join(["time,node,x,y", *rows]))
-    mobility = {"name": "trace", "path": str(tmp_path / "positions.csv"), "range_m": 9.0, "outside": "away"}
-    moved = run_experiment(tmp_path, [], mobility=mobility, run={"rules": rules}, **DIVSHARE)
-    scores = read_scores(moved, inf, final=True)
-    assert moved.summary["node_avg"].item() == pytest.approx(fmean(scores[node] for node in range(first, 6)))

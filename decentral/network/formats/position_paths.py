@@ -161,8 +161,7 @@ class Trace:
         away = [(max(from_s, 0.0), min(to_s, until_s)) for from_s, to_s in away]
         begin = max(int(np.searchsorted(points[:, 0], 0.0, side="right")) - 1, 0)
         end = np.searchsorted(points[:, 0], until_s) + 1
-        absences = [(from_s, to_s) for from_s, to_s in away if from_s < to_s]
-        return Path(points[begin:end], absences, leaves=outside == "away" and last_s < until_s)
+        return Path(points[begin:end], [(from_s, to_s) for from_s, to_s in away if from_s < to_s])
 
 
 _COORDINATES_ADVICE = (

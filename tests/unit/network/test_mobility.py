@@ -316,7 +316,7 @@ def test_outside_setting_applies_to_times_without_positions(tmp_path: FilePath) 
     assert [timeline.reachable_peers(0, at_s * S) for at_s in (0, 20, 60)] == [[], [1], []]
     pace = timeline.compute_schedule(1)
     assert pace is not None
-    assert [each[:2] for each in pace.absences] == [(0, 20 * S), (60 * S, INFINITE_NS)]
+    assert [each[:2] for each in pace.absences] == [(0, 20 * S), (60 * S, 100 * S)]
 
 
 def test_sumo_floating_car_data_is_read(tmp_path: FilePath) -> None:
@@ -338,7 +338,7 @@ def test_sumo_floating_car_data_is_read(tmp_path: FilePath) -> None:
     ]
     pace = timeline.compute_schedule(1)
     assert pace is not None
-    assert [each[:2] for each in pace.absences] == [(0, 3 * S), (50 * S, INFINITE_NS)]
+    assert [each[:2] for each in pace.absences] == [(0, 3 * S), (50 * S, 100 * S)]
     with pytest.raises(ConfigError, match="begins with <routes>"):
         read_trace(tmp_path, "<routes/>", 2)
 
@@ -456,3 +456,9 @@ def test_first_trip_is_accepted_in_proportion_to_its_duration() -> None:
     (path,) = model.paths(1, Mock(rng=lambda *_: rng), 11.0)
     expected = [(-7, 0, 0), (5.5, 15, 20), (10.5, 15, 20), (20.5, 15, 40), (25.5, 15, 40)]
     np.testing.assert_allclose(path.points, expected)
+
+
+@pytest.mark.parametrize(("until_s", "is_mentioned"), [(50.0, False), (100.0, True)])
+def test_the_summary_says_that_departed_nodes_still_count(until_s: float, is_mentioned: bool) -> None:
+    paths = [Path(np.zeros((1, 3))), Path(np.zeros((1, 3)), [(10.0, until_s)])]
+    assert ("still count" in find_contacts(paths, 1.0, 100.0).summary) == is_mentioned
