@@ -24,7 +24,7 @@ from decentral.results.analysis.sweeps import (
 from decentral.results.analysis.target_times import find_target, list_cut_off_arms
 from decentral.results.analysis.winners import collect_costs, is_trustworthy
 from decentral.results.reading.run_data import Run
-from decentral.results.reading.scenarios import is_scenario
+from decentral.results.reading.scenarios import covers, is_scenario
 
 MAX_PANELS = 12
 _MAX_GAP = 1.5
@@ -79,7 +79,7 @@ def select_trials(run: Run, cell: Mapping[str, Any]) -> list[Trial]:
         trial
         for trial in list_trials(run)
         if trial.name not in run.upper_bounds
-        and all(trial.values[entry] in (None, value) for entry, value in cell.items())
+        and all(covers(trial.values[entry], value) for entry, value in cell.items())
     ]
 
 

@@ -36,6 +36,7 @@ from decentral.results.reading.scenarios import (
     group_arms,
     is_scenario,
     is_sweep,
+    list_covered_values,
     map_base_arms,
     read_swept_values,
 )
@@ -174,7 +175,8 @@ def list_tried_values(run: Run, arm: str | None, entry: str) -> list[Any]:
 
     Only the values for ``arm`` are returned, or the values for all arms if ``arm`` is None.
     """
-    tried = [trial.values[entry] for trial in list_trials(run) if arm in (None, trial.arm)]
+    own = [trial.values[entry] for trial in list_trials(run) if arm in (None, trial.arm)]
+    tried = [value for each in own for value in list_covered_values(run.resolved, entry, each)]
     return [value for value in run.resolved["sweep"][entry] if value in tried]
 
 
@@ -419,6 +421,7 @@ def describe_boundary_optima(run: Run) -> list[str]:
     for scenario, candidates in groups.items():
         for arm, trial in find_best_trials(run, candidates).items():
             equally_good = [trial, *find_ties(run, candidates, trial)]
+            equally_good += [other for other in candidates if other.arm == arm and other.mean == trial.mean]
             for key in (key.strip() for entry in trial.hyperparameters for key in entry.split(",")):
                 tried = [_read_value(run, other, key) for other in candidates if other.arm == arm]
                 value = _read_value(run, trial, key)
@@ -477,4 +480,6 @@ def is_number(value: object) -> bool:
 
 def format_swept_value(value: Any) -> str:
     """Format the value of a swept setting, or return a dash if the setting does not apply to the arm."""
+    if isinstance(value, list) and None in value:
+        return f"[{', '.join(map(format_swept_value, value))}]"
     return DASH if value is None else format_setting(value)

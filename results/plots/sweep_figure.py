@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -34,6 +35,7 @@ from decentral.results.plots.style import (
     new_figure,
 )
 from decentral.results.reading.run_data import Run
+from decentral.results.reading.scenarios import covers
 
 _LOG_AXIS_RATIO = 8.0
 """An axis is logarithmic if its largest value is at least this many times its smallest value."""
@@ -212,7 +214,7 @@ def _plot_curves(run: Run, panel_specs: Sequence[tuple[_Measure, str]]) -> Figur
             for position, value in zip(positions, values, strict=True):
                 if (
                     best_trial := measure.find_best(
-                        [trial for trial in arm_trials if trial.values[entry] == value]
+                        [trial for trial in arm_trials if covers(trial.values[entry], value)]
                     )
                 ) is not None:
                     points.append((position, measure.mean(best_trial), measure.half_width(best_trial)))
@@ -279,8 +281,9 @@ def _plot_heat_maps(run: Run, measure: _Measure, arms: Sequence[str], entries: S
         y = list_tried_values(run, arm, y_entry) or [None]
         x = list_tried_values(run, arm, x_entry) or [None]
         cells = np.full((len(y), len(x)), np.nan)
-        for trial in arm_trials:
-            cell = y.index(trial.values[y_entry]), x.index(trial.values[x_entry])
+        for trial, cell in product(arm_trials, np.ndindex(cells.shape)):
+            if not (covers(trial.values[y_entry], y[cell[0]]) and covers(trial.values[x_entry], x[cell[1]])):
+                continue
             cells[cell] = measure.mean(trial)
             same_scenario = [other for other in arm_trials if other.scenario == trial.scenario]
             if len(same_scenario) > 1 and trial is measure.find_best(same_scenario):

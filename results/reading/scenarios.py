@@ -7,6 +7,7 @@ rate, changes the method that solves the problem.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import product
 from typing import Any
 
 from decentral.files.run_records import (
@@ -55,19 +56,29 @@ def tunes_concurrency(resolved: ResolvedRecord) -> bool:
 def read_swept_values(resolved: ResolvedRecord, arm: str) -> dict[str, Any]:
     """Return the value of each entry of the sweep in ``arm``, or None if the entry does not apply to it.
 
-    If the arm uses only some keys of an entry, its value is the first combination that agrees in these keys.
+    An entry with several keys has a list of values, with None for each key that the arm does not use.
     """
     variant = resolved["variants"][arm]["values"]
-    result: dict[str, Any] = {}
-    for entry, rows in resolved["sweep"].items():
-        keys = [key.strip() for key in entry.split(",")]
-        used = {place: variant[key] for place, key in enumerate(keys) if key in variant}
-        if len(keys) == 1 or not used:
-            result[entry] = used.get(0)
-            continue
-        agreeing = (row for row in rows if all(row[place] == value for place, value in used.items()))
-        result[entry] = next(agreeing, [variant.get(key) for key in keys])
+    result: dict[str, Any] = dict.fromkeys(resolved["sweep"])
+    for entry in result:
+        values = [variant.get(key.strip()) for key in entry.split(",")]
+        if any(value is not None for value in values):
+            result[entry] = values if len(values) > 1 else values[0]
     return result
+
+
+def covers(own: Any, value: Any) -> bool:
+    """Return whether an arm's ``own`` result of ``read_swept_values`` stands for an entry's ``value``."""
+    if isinstance(own, list) and isinstance(value, list) and len(own) == len(value):
+        return all(part in (None, other) for part, other in zip(own, value, strict=True))
+    return own in (None, value)
+
+
+def list_covered_values(resolved: ResolvedRecord, entry: str, own: Any) -> list[Any]:
+    """Return the values of ``entry`` that ``own`` stands for, or [None] if the entry does not apply."""
+    if not isinstance(own, list) or None not in own:
+        return [own]
+    return [value for value in resolved["sweep"][entry] if covers(own, value)]
 
 
 def map_base_arms(resolved: ResolvedRecord) -> dict[str, str]:
@@ -93,12 +104,20 @@ def group_arms(resolved: ResolvedRecord, arms: Sequence[str]) -> list[tuple[dict
     for arm in arms:
         values = read_swept_values(resolved, arm).items()
         scenarios[arm] = {entry: value for entry, value in values if value is not None and is_scenario(entry)}
-    groups = []
+    complete = []
     for scenario in scenarios.values():
-        group = (scenario, [arm for arm in arms if scenarios[arm].items() <= scenario.items()])
-        if group not in groups and not any(scenario.items() < other.items() for other in scenarios.values()):
-            groups.append(group)
-    return groups
+        for row in product(*(list_covered_values(resolved, *each) for each in scenario.items())):
+            if (combination := dict(zip(scenario, row, strict=True))) not in complete:
+                complete.append(combination)
+
+    def belongs(arm: str, scenario: dict[str, Any]) -> bool:
+        return all(covers(own, scenario.get(entry)) for entry, own in scenarios[arm].items())
+
+    return [
+        (scenario, [arm for arm in arms if belongs(arm, scenario)])
+        for scenario in complete
+        if not any(scenario.items() < other.items() for other in complete)
+    ]
 
 
 def describe_unequal_grids(resolved: ResolvedRecord) -> list[str]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import NamedTuple
+from itertools import product
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -40,8 +41,10 @@ from decentral.results.analysis.sweeps import (
 from decentral.results.analysis.target_times import find_target
 from decentral.results.reading.run_data import Run
 from decentral.results.reading.scenarios import (
+    covers,
     describe_unequal_grids,
     is_scenario,
+    list_covered_values,
     read_swept_values,
 )
 from decentral.results.reporting.tables import Cell, Table
@@ -113,7 +116,8 @@ def _arrange_cells(run: Run, cells: Mapping[Trial, Cell]) -> Table:
     rows: dict[tuple[str, ...], dict[str, Cell]] = {}
     for trial, cell in cells.items():
         key = (trial.arm, *(format_swept_value(trial.values[entry]) for entry in entries))
-        rows.setdefault(key, {})[format_swept_value(trial.values[last])] = cell
+        for value in list_covered_values(run.resolved, last, trial.values[last]):
+            rows.setdefault(key, {})[format_swept_value(value)] = cell
     headings = {
         format_setting(value): format_assignment(last, value) for value in run.resolved["sweep"][last]
     }
@@ -133,23 +137,20 @@ def build_slowdown_table(run: Run) -> Table | None:
     if find_target(run) is None or not others:
         return None
     cells = {}
-    for trial in others:
-        baselines = [
-            candidate
-            for candidate in list_trials(run)
-            if candidate.arm == baseline_arm
-            and all(
-                None in (value, candidate.values[entry]) or value == candidate.values[entry]
-                for entry, value in trial.values.items()
-            )
-        ]
-        for baseline in baselines:  # There are several baselines if a key does not apply to this arm.
-            values = {
-                entry: baseline.values[entry] if value_of_trial is None else value_of_trial
-                for entry, value_of_trial in trial.values.items()
-            }
+    baselines = [trial for trial in list_trials(run) if trial.arm == baseline_arm]
+    for trial, baseline in product(others, baselines):
+        shared = [_list_shared_values(run, entry, trial, baseline) for entry in trial.values]
+        for row in product(*shared):
+            values = dict(zip(trial.values, row, strict=True))
             cells[replace(trial, values=values)] = Cell(format_slowdown(trial, baseline))
     return _arrange_cells(run, cells) if cells else None
+
+
+def _list_shared_values(run: Run, entry: str, trial: Trial, other: Trial) -> list[Any]:
+    """Return the values of ``entry`` for which both trials stand, or [None] if it applies to neither."""
+    own = other.values[entry] if trial.values[entry] is None else trial.values[entry]
+    values = list_covered_values(run.resolved, entry, own)
+    return [value for value in values if covers(other.values[entry], value)]
 
 
 def format_slowdown(trial: Trial, baseline: Trial) -> str:

@@ -13,7 +13,7 @@ from decentral.results.analysis.sweeps import describe_boundary_optima, select_h
 from decentral.results.plots.sweep_figure import plot_sweep_metric
 from decentral.results.plots.winner_map import plot_winner_map
 from decentral.results.reporting.headline import build_headline, explain_headline
-from decentral.results.reporting.sweep_tables import build_sweep_table
+from decentral.results.reporting.sweep_tables import build_slowdown_table, build_sweep_table
 from tests.support.hand_made_runs import ARM_NAMES, make_curve_run, make_network, make_table
 
 TIMES = "\N{MULTIPLICATION SIGN}"
@@ -215,3 +215,23 @@ def test_an_arm_that_uses_some_keys_of_an_entry_is_compared_and_tabulated():
     assert "Split 1.00 and Whole 3.46 (geometric means over the 2 scenarios)" in build_headline(run)
     assert [[cell.text[:2] for cell in row[2:]] for row in build_sweep_table(run).rows] == [["70", "70"]] * 4
     assert plot_sweep_metric(run) is not None
+
+
+def test_an_arm_competes_in_every_scenario_that_agrees_with_its_keys():
+    links = "network.fast_mbps, algorithm.server_upload_mbps"
+    variants = []
+    for nodes in (4, 8):
+        values = {"nodes": nodes, "network.fast_mbps": 8}
+        variants.append(("Peers", values, [5] * 3))
+        for mbps, seconds in ((100, 5), (1, 16)):
+            variants.append(("Server", values | {"algorithm.server_upload_mbps": mbps}, [seconds] * 3))
+    run = make_sweep(variants, {"nodes": [4, 8], links: [[8, 100], [8, 1]]})
+    assert f"Peers 1.00 and Server {12**0.25:.2f} (geometric means over the 4" in build_headline(run)
+    assert len(select_hyperparameters(run, per_scenario=True).arms) == 2 * 4
+    assert [all(cell.text for cell in row) for row in build_slowdown_table(run).rows] == [True, True]
+    assert [all(cell.text for cell in row) for row in build_sweep_table(run).rows] == [True] * 4
+
+
+def test_equal_final_results_cause_no_warning_about_the_edge():
+    variants = [("One", {"train.lr": lr}, [5] * 3) for lr in (1, 2)]
+    assert describe_boundary_optima(make_sweep(variants, {"train.lr": [1, 2]})) == []
