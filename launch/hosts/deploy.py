@@ -33,6 +33,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
@@ -153,6 +154,7 @@ class DeploymentPlan:
         warning: a message if a group can change the host's folder, or None.
         unmet_requirements: the requirements of decentral that the host's Python does not meet by itself.
         dataset_bytes: the bytes that the host lacks of each built-in dataset, by its key in ``copies``.
+        skips_datasets: whether the host has neither nodes nor room for these datasets.
     """
 
     host: Host
@@ -166,6 +168,7 @@ class DeploymentPlan:
     warning: str | None = None
     unmet_requirements: Sequence[str] = ()
     dataset_bytes: Mapping[str, int] = field(default_factory=dict)
+    skips_datasets: bool = False
 
 
 def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: Software) -> DeploymentPlan:
@@ -219,8 +222,9 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     datasets, dataset_copies, dataset_bytes = _plan_datasets(
         facts, () if data_copy else software.needed_data.datasets
     )
-    if not host.share and facts["disk_free"] < sum(dataset_bytes.values()) * 9 // 8:
-        # The host gets no nodes, so it must not stop the run. An observer that fails there moves elsewhere.
+    check_space = partial(_check_disk_space, facts, software, extras, pip=pip, copy=PACKAGES in copies)
+    # A host without nodes must not stop the run. If an observer fails there, its job moves elsewhere.
+    if skips_datasets := not host.share and any(check_space(sum(dataset_bytes.values()))):
         datasets, dataset_copies, dataset_bytes = _plan_datasets(facts, ())
     copies |= data_copy | dataset_copies
     cache = None if host.folder is None else f"{folder}/{remote.CACHE_FOLDER}"
@@ -237,10 +241,7 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
         datasets,
     )
     missing = [*copies, *([PACKAGES] if pip else [])]
-    obstacles = list(_find_obstacles(kind, folder, missing, facts))
-    problems += obstacles or _check_disk_space(
-        facts, software, extras, sum(dataset_bytes.values()), pip=pip, copy=PACKAGES in copies
-    )
+    problems += [*_find_obstacles(kind, folder, missing, facts)] or check_space(sum(dataset_bytes.values()))
     return DeploymentPlan(
         host,
         paths,
@@ -253,6 +254,7 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
         facts.get("permission_warning"),
         unmet_requirements,
         dataset_bytes,
+        skips_datasets,
     )
 
 
@@ -777,6 +779,8 @@ def _describe_plans(plans: Sequence[DeploymentPlan], software: Software) -> Iter
     if shared is not None and shared.warning != software.user_modules.find_permission_warning():
         yield str(Note.warning(f"on {shared.host.name}: {shared.warning}"))
     for plan in plans:
+        if plan.skips_datasets:
+            yield f"host {plan.host.name} has no room for the datasets, so it cannot run an observer"
         if plan.host.python is not None and (plan.pip or PACKAGES in plan.copies):
             yield (
                 f"host {plan.host.name}: python = {plan.host.python} lacks packages such as "

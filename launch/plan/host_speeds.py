@@ -146,7 +146,10 @@ def divide_nodes(
         used = {name: speed for name, speed in used.items() if speed != min(useless)}
     fast_nodes_per_core = (nodes - sum(counts.values())) / fast_cores
     equal_round = ceil(parallel_jobs * nodes / sum(cores.values())) / min(core_speeds.values(), default=1)
-    if equal_round < parallel_jobs * fast_nodes_per_core:
+    fast_round = parallel_jobs * fast_nodes_per_core
+    if parallel_jobs < 2:  # No other job uses the cores that wait for the last nodes of a round.
+        fast_round = ceil(fast_round)
+    if equal_round < fast_round:
         return dict.fromkeys(core_speeds, 1.0)
     return {name: counts.get(name, 0) / cores[name] / fast_nodes_per_core for name in core_speeds}
 

@@ -45,7 +45,7 @@ def test_a_slow_host_never_makes_the_round_of_split_jobs_longer(fast_hosts, core
         assert not any(each.helpers_on(slow) for each in placements)
 
 
-@pytest.mark.parametrize(("slowdown", "count"), [(1.3, 4), (1.5, "none"), (3, "none"), (10, "none")])
+@pytest.mark.parametrize(("slowdown", "count"), [(1.4, 4), (1.5, "none"), (3, "none"), (10, "none")])
 def test_a_slow_host_gets_fewer_nodes_and_is_named(slowdown, count):
     """Two slow cores manage two turns in time. At 1.5, their 4 nodes could delay a serial job by over 8 %."""
     jobs = make_jobs([100], nodes=24)
@@ -68,7 +68,7 @@ def test_one_new_machine_does_not_push_the_old_ones_out():
     slowdowns = {"h2": 1.42, "h3": 1.4, "h4": 1.38, "h5": 1.41}
     jobs = make_jobs([100], nodes=80)
     counts = count_nodes(place(jobs, GivenMeasurements(make_hosts(5, 16), slowdowns=slowdowns)))
-    assert counts == {"h1": 22, "h2": 15, "h3": 15, "h4": 14, "h5": 14}
+    assert counts == {"h1": 16, "h2": 16, "h3": 16, "h4": 16, "h5": 16}
 
 
 def test_hosts_of_about_equal_speed_get_the_same_placement_in_every_run():
@@ -168,12 +168,13 @@ def test_a_share_of_one_in_the_hosts_file_keeps_the_placement_equal():
 
 
 @pytest.mark.parametrize("slowdown", [1.28, 1.45, 1.8])
-@pytest.mark.parametrize(("nodes", "cores"), [(16, 2), (60, 8), (24, 1)])
-def test_two_slow_hosts_of_four_are_used_at_least_as_well_as_with_equal_shares(nodes, cores, slowdown):
-    slowdowns = {"h3": slowdown, "h4": slowdown}
+@pytest.mark.parametrize("slow_hosts", [["h4"], ["h3", "h4"]])
+@pytest.mark.parametrize(("nodes", "cores"), [(8, 2), (16, 2), (60, 8), (60, 16), (24, 1)])
+def test_a_job_is_never_slower_than_with_equal_shares(nodes, cores, slow_hosts, slowdown):
+    slowdowns = dict.fromkeys(slow_hosts, slowdown)
     measurements = GivenMeasurements(make_hosts(4, cores), slowdowns=slowdowns)
     counts = count_nodes(place(make_jobs([100], nodes=nodes), measurements))
-    longest = max(count / cores * slowdowns.get(name, 1) for name, count in counts.items())
+    longest = max(ceil(count / cores) * slowdowns.get(name, 1) for name, count in counts.items())
     assert longest <= ceil(nodes / 4 / cores) * slowdown
 
 
