@@ -6,6 +6,7 @@ An audit hook (PEP 578) sees what Python itself does. It misses compiled code, e
 from __future__ import annotations
 
 import builtins
+import dis
 import io
 import os
 import subprocess
@@ -15,6 +16,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from types import FrameType
 from typing import IO, Any
 from unittest.mock import patch
 
@@ -56,14 +58,15 @@ class FileGuard:
     def protect(self, *, needs_output: bool = False) -> Iterator[None]:
         """Protect the files inside the block.
 
-        With ``needs_output``, the commands whose output the code captures do run. An empty output would give
-        the code wrong values.
+        With ``needs_output``, a command does run if the code captures its output or uses its exit code. A
+        skipped command would give the code wrong values.
         """
         start = subprocess.Popen.__init__
 
         def start_or_skip(process: Any, args: Any, *others: Any, **options: Any) -> None:
-            is_needed = needs_output and options.get("stdout") == subprocess.PIPE
-            if self._is_active and not is_needed and _is_called_by_user():
+            caller = _find_users_call() if self._is_active else None
+            is_captured = options.get("stdout") == subprocess.PIPE
+            if caller is not None and not (needs_output and (is_captured or _uses_result(caller))):
                 self.refusals += 1
                 args = [sys.executable, "-I", "-S", "-c", ""]
                 options |= {"shell": False, "executable": None}
@@ -133,13 +136,19 @@ def _skip_if_refused(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _is_called_by_user() -> bool:
-    """Return whether the user's code starts the current subprocess, rather than a library or decentral."""
+def _find_users_call() -> FrameType | None:
+    """Return the frame that starts the current subprocess, or None if a library or decentral starts it."""
     for frame, _ in traceback.walk_stack(sys._getframe(2)):
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package not in ("subprocess", "os"):
-            return package != "decentral" and not is_installed(frame.f_code.co_filename)
-    return False
+            return None if package == "decentral" or is_installed(frame.f_code.co_filename) else frame
+    return None
+
+
+def _uses_result(frame: FrameType) -> bool:
+    """Return whether ``frame`` uses the value that its current call returns."""
+    following = (each for each in dis.get_instructions(frame.f_code) if each.offset > frame.f_lasti)
+    return next(following).opname != "POP_TOP"
 
 
 def _is_path(value: object) -> bool:

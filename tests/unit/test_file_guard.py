@@ -82,3 +82,15 @@ def test_a_library_may_start_a_subprocess(guard: FileGuard) -> None:
     with guard.protect():
         exec(library, variables)
     assert variables["output"].strip() == b"1"
+
+
+def test_a_command_runs_only_if_its_result_is_needed(guard: FileGuard, tmp_path: Path) -> None:
+    code = """
+subprocess.run(f'echo new > {path}', shell=True)
+results = [subprocess.call('exit 3', shell=True), subprocess.getoutput('echo 4')]
+"""
+    names = {**NAMES, "path": tmp_path / "notes.txt"}
+    with guard.protect(needs_output=True):
+        exec(code, names)
+    assert names["results"] == [3, "4"]
+    assert not names["path"].exists()
