@@ -50,6 +50,10 @@ _WRITE_PAUSE_FACTOR = 20
 """The minimum pause between manifest writes, as a multiple of the CPU time that the last write took."""
 _DISK_CHECK_INTERVAL_S = 5.0
 _INTERRUPTED = "interrupted by the user"
+_OUTDATED_PREDICTIONS = (
+    "predict_with was called only once in the loop, so all later evaluations used the model of that round; "
+    "call it in every round, or once before the loop"
+)
 _REPAIRED_VARIANCES = (
     "an update made a running variance negative, so decentral replaced it with a fallback value; in your "
     "algorithm, average the values in node.statistics plainly (docs/guides/servers.md), or keep them on the "
@@ -260,6 +264,8 @@ class JobScheduler:
         self._point_to_output(job)
         if _has_repaired_variances(job):
             display.note_once(str(Note.warning(f'arm "{job.arm.name}": {_REPAIRED_VARIANCES}')))
+        if _has_outdated_predictions(job):
+            display.note_once(str(Note.warning(f'arm "{job.arm.name}": {_OUTDATED_PREDICTIONS}')))
         if outcome.distrust:
             display.note(f"NOT TRUSTWORTHY: {job.spec.name}: {'; '.join(outcome.distrust)}")
         self._unwritten.append((job, outcome, wall_s))
@@ -348,6 +354,14 @@ def _has_repaired_variances(job: Job) -> bool:
         return False
     logs = [*map(job.folder.node_log, range(job.arm.nodes)), job.folder.server_log]
     return any("repaired_variances" in read_last_event(log) for log in logs)
+
+
+def _has_outdated_predictions(job: Job) -> bool:
+    """Return whether all evaluated models of ``job`` were fixed by a single call of ``predict_with``."""
+    world = job.spec.world
+    nodes = (node for node in range(world.nodes) if node not in world.adversaries)
+    logs = [job.folder.server_log] if world.evaluates_server else map(job.folder.node_log, nodes)
+    return world.uses_torch and all("outdated_prediction" in read_last_event(log) for log in logs)
 
 
 def _verify_and_sync(job: Job, outcome: Outcome) -> Outcome:

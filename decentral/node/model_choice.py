@@ -9,7 +9,7 @@ from decentral import FloatArray
 from decentral.buffers import allocate_vector, copy_vector, have_equal_bits
 
 _SAVED = ("averaged", "averagings", "trained")
-_SAVED_IF_SET = {"after_training": None, "predictor": None, "is_chosen": False}
+_SAVED_IF_SET = {"after_training": None, "predictor": None, "is_chosen": False, "only_choice": 0}
 _UNDONE = ("averaged", "trained", "after_training", "predictor", "chosen")
 
 
@@ -73,6 +73,7 @@ class ModelChoice:
         predictor: The pickled call from ``Node.predict_with``, or None if the model itself predicts.
         is_chosen: Whether the algorithm has made that call in its loop.
         chosen: The model at the latest such call, or None.
+        only_choice: The value of ``averagings`` after that call if it was the only one, and otherwise 0.
         awaits_update: Whether the node has computed gradients or an update, but has not applied them yet.
         has_unused_messages: Whether the algorithm has taken messages, and has neither averaged nor applied an
             update since. Messages of an earlier round no longer count once the node trains.
@@ -93,6 +94,7 @@ class ModelChoice:
         self.predictor: bytes | None = None
         self.is_chosen = False
         self.chosen: FloatArray | None = None
+        self.only_choice = 0
         self.awaits_update = False
         self.has_unused_messages = False
         self.idle_rounds = 0
@@ -143,6 +145,11 @@ class ModelChoice:
         return self._habits == {"receives", "ends_with_apply"}
 
     @property
+    def is_outdated(self) -> bool:
+        """Whether the algorithm has chosen a model only once, and has averaged several times since."""
+        return 0 < self.only_choice < self.averagings - 1
+
+    @property
     def _has_local_steps(self) -> bool:
         return self.trained or self._applied_locally
 
@@ -190,6 +197,13 @@ class ModelChoice:
         self.has_unused_messages = self._applied_locally = False
         self._averaging = True
 
+    def completed_averaging(self) -> None:
+        """Record that the running statistics have caught up with an averaging, whose result may be chosen."""
+        was_chosen = self.chosen is not None and self.chosen is self.averaged
+        self.aggregated()
+        if was_chosen:
+            self.chosen = self.averaged
+
     def averaged_to(self, average: FloatArray) -> None:
         """Record ``average``, shape (d,), as the result of an averaging, such as one with a partner."""
         d = len(average)
@@ -203,6 +217,7 @@ class ModelChoice:
 
     def predicted(self) -> None:
         """Record that the algorithm has chosen the current model for its predictions."""
+        self.only_choice = 0 if self.is_chosen else self.averagings + 1
         self.is_chosen = True
         self._habits.add("averages")
         self._applied_locally = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import zlib
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from io import BytesIO
 from itertools import count
 from numbers import Number
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -168,6 +170,7 @@ class FunctionRunner:
         """Return the next spare module with the weights ``vector``, which is free once ``stack`` closes."""
         model = self.get_model(next(numbers))
         model.load(vector)
+        stack.enter_context(_guard_frozen_parameters(model))
         stack.enter_context(_undo_changes(model.module))
         stack.enter_context(model.rng_scope())  # This restores the user's own generators at the end.
         for index, generator in enumerate(model.generators):
@@ -221,6 +224,30 @@ def _undo_changes(module: torch.nn.Module) -> Iterator[None]:
             dictionary.update(content)
         for parameter, value in is_trained.items():
             parameter.requires_grad_(value)
+
+
+_frozen_checksums: WeakKeyDictionary[torch.nn.Module, dict[str, int]] = WeakKeyDictionary()
+
+
+@contextmanager
+def _guard_frozen_parameters(model: FlatModel) -> Iterator[None]:
+    """Raise ``RunFailed`` if the block changes a parameter that is not part of a node's vector."""
+
+    def checksum(tensor: torch.Tensor) -> int:
+        return zlib.crc32(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+
+    own = dict(model.shapes)
+    frozen = {name: each for name, each in model.module.named_parameters() if name not in own}
+    if model.module not in _frozen_checksums:
+        _frozen_checksums[model.module] = {name: checksum(each) for name, each in frozen.items()}
+    versions = {name: each._version for name, each in frozen.items()}
+    yield
+    for name, each in frozen.items():
+        if each._version != versions[name] and checksum(each) != _frozen_checksums[model.module][name]:
+            raise RunFailed(
+                f"your function changes the frozen parameter model.{name}, which all nodes share; "
+                "work on copy.deepcopy(model) instead"
+            )
 
 
 def _list_tensors(values: Any, skipped: Container[str]) -> list[torch.Tensor]:

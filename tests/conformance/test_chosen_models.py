@@ -5,6 +5,7 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
+import decentral
 from decentral.errors import RunFailed
 from decentral.launch.plan.algorithm_trial import try_algorithm
 from decentral.launch.plan.compose import compose_job
@@ -12,7 +13,7 @@ from decentral.launch.plan.prediction_notes import describe_predictions
 from decentral.node.tensors import fill_tensors
 from decentral.training.interfaces import FinalModel
 from tests.support import feature_parts
-from tests.support.harness import arm, run
+from tests.support.harness import arm, run, run_for_outcome
 from tests.support.resumed_runs import assert_resume_is_identical
 
 MODULE = feature_parts.__name__
@@ -107,3 +108,46 @@ def test_a_saved_vector_in_a_job_with_the_other_order_gets_a_warning(algorithm, 
     vector = np.zeros(job.world.outline.entries, np.float32).view(FinalModel)
     monkeypatch.setitem(feature_parts.SAVED, "vector", vector)
     assert any("node.to_vector" in warning for warning in try_algorithm(job, 2).warnings) == warns
+
+
+def run_experiment(out, algorithm, task, **settings):
+    experiment = {
+        "name": "chosen",
+        "nodes": 3,
+        "algorithm": {"name": f"{MODULE}:{algorithm}", **settings},
+        "data": f"{MODULE}:{task}",
+        "train": {"lr": 0.1, "batch": 16, "local_steps": 2, "compile": False},
+        "run": {"max_rounds": 5, "test_after": 1},
+    }
+    return decentral.run(experiment, out=out, executor="inline", report=False)
+
+
+@pytest.mark.slow
+def test_a_server_predicts_with_the_averaged_statistics(tmp_path):
+    own, plain = (
+        run_experiment(tmp_path, "PredictingServer", "NORM", clients=2, predicts=predicts).scores["loss"]
+        for predicts in (True, False)
+    )
+    assert own.tolist() == pytest.approx(plain.tolist(), rel=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("every", "warns"), [(3, False), (1000, True)])
+def test_a_single_prediction_in_the_loop_gets_a_warning(every, warns, tmp_path, capfd):
+    run_experiment(tmp_path, "FineTuned", "PLAIN", every=every)
+    assert ("called only once" in "".join(capfd.readouterr())) == warns
+
+
+@pytest.mark.parametrize("factor", [1.0, 0.5])
+def test_a_function_must_not_change_frozen_weights(factor, tmp_path):
+    model = {"model": f"{MODULE}:make_partly_frozen"}
+    scaling = arm(
+        nodes=2,
+        topology=None,
+        fragments={"count": 1},
+        algorithm={"name": f"{MODULE}:Scaling", "settings": {"factor": factor}},
+        data={"name": "digits", "settings": model, "partition": {"name": "iid"}},
+        train={"lr": 0.1, "batch": 16, "local_steps": 1, "compile": False},
+    )
+    cause = run_for_outcome(scaling, tmp_path).cause
+    assert cause is None if factor == 1 else "changes the frozen parameter model.1.weight" in cause

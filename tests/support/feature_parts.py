@@ -169,6 +169,37 @@ class Declared(Clipped):
     handles_statistics: ClassVar[bool] = True
 
 
+@dataclass(frozen=True, kw_only=True)
+class PredictingServer(Clipped):
+    uses_torch: ClassVar[bool] = True
+    predicts: bool = True
+
+    def update_server(self, server, received, kept):
+        super().update_server(server, received, kept)
+        if self.predicts:
+            server.predict_with(call_model, copy=None)
+
+
+def make_partly_frozen():
+    layers = torch.nn.Flatten(), torch.nn.Linear(64, 4).requires_grad_(False), torch.nn.Linear(4, 10)
+    return torch.nn.Sequential(*layers)
+
+
+def scale_weights(model, inputs, factor):
+    model.load_state_dict({name: factor * value for name, value in model.state_dict().items()})
+    return model(inputs)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scaling(FedAvg):
+    uses_torch: ClassVar[bool] = True
+    factor: float
+
+    def train_client(self, node, kept):
+        node.train(self.local_steps)
+        node.predict_with(scale_weights, factor=self.factor)
+
+
 SAVED = {}
 """The saved model of ``WarmStart``, as ``state_dict`` or as ``vector``."""
 
