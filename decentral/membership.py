@@ -1,7 +1,7 @@
 """Decide when a node counts in the metrics over nodes. The report and running jobs share this rule.
 
 A node counts from its first join until an outage without an end. A node that is temporarily offline still
-counts, even if the job ends before the node returns. If all nodes leave, they all continue to count, so
+counts, even if the job ends before the node returns. Once all nodes have left, they all count again, so
 that the job has a final result.
 """
 
@@ -19,10 +19,12 @@ class Membership(NamedTuple):
 
     join_s: float = 0.0
     leave_s: float = inf
+    all_gone_s: float = inf
+    """The time at which the last node of the job leaves."""
 
     def covers(self, time_s: Any) -> Any:
         """Return whether the node counts at ``time_s``, which is a number or an array of numbers."""
-        return (self.join_s <= time_s) & (time_s < self.leave_s)
+        return (self.join_s <= time_s) & ((time_s < self.leave_s) | (self.all_gone_s <= time_s))
 
 
 ALWAYS_COUNTS = Membership()
@@ -36,8 +38,11 @@ def find_memberships(away_s: Mapping[int, Sequence[float]], limit_s: float | Non
         limit_s: the job's time limit. A node neither joins nor leaves at or after this time.
     """
     periods = {node: _find_period(times_s, limit_s) for node, times_s in away_s.items()}
-    if not any(period.join_s < period.leave_s == inf for period in periods.values()):
-        periods = {node: Membership(period.join_s) for node, period in periods.items()}
+    all_gone_s = max((period.leave_s for period in periods.values() if period.join_s < inf), default=inf)
+    for node, (join_s, leave_s, _) in periods.items():
+        periods[node] = (
+            Membership(join_s, leave_s, all_gone_s) if leave_s < all_gone_s else Membership(join_s)
+        )
     return {node: period for node, period in periods.items() if period != ALWAYS_COUNTS}
 
 

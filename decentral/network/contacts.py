@@ -163,7 +163,7 @@ def find_contacts(paths: Sequence[Path], range_m: float, until_s: float) -> Cont
     summary = f"on average {period}, a node has {mean_in_range:.2g} other nodes in range"
     if count:
         summary += f"; half of the {count:,} contacts last longer than {np.median(durations_s):.3g} s"
-    if any(end_s >= until_s for path in paths for _, end_s in path.absences):
+    if any(start_s > 0 and end_s >= until_s for path in paths for start_s, end_s in path.absences):
         summary += "; nodes that have left the trace still count in the metrics, with their last models"
     all_ns = np.rint(all_s * NS_PER_S).astype(np.int64)
     all_ns[1, all_ns[1] >= round(until_s * NS_PER_S)] = INFINITE_NS

@@ -47,15 +47,15 @@ def describe_counted_nodes(run: Run) -> str:
     extent = f", so at times a mean covers only {counted} of {nodes} nodes" if counted < nodes else ""
     return (
         f"Some nodes join late or leave for good{extent}. "
-        "A node counts from its first join until an outage without an end, unless all nodes have one. Other "
-        "offline nodes still count, as do those that have left a trace. The averaged model and node_avg_all "
-        "always include all nodes."
+        "A node counts from its first join until an outage without an end, and again once all nodes have "
+        "left. Other offline nodes still count, as do those that have left a trace. The averaged model and "
+        "node_avg_all always include all nodes."
     )
 
 
 def _count_fewest_members(job: Job) -> int:
     """Return the smallest positive number of nodes that count at the same time, or 0 if none ever counts."""
-    joins_s, leaves_s = np.array([membership for _, membership in job.memberships]).T
+    joins_s, leaves_s, _ = np.array([membership for _, membership in job.memberships]).T
     leaves_s = np.maximum(joins_s, leaves_s)
     times_s = np.concatenate([[0.0], joins_s, leaves_s])
     times_s = times_s[np.isfinite(times_s)]

@@ -275,7 +275,7 @@ def _find_memberships(logs: Mapping[int, Log], limit_s: float | None) -> dict[in
     return {
         node: membership
         for node, membership in find_memberships(away_s, limit_s).items()
-        if not (membership.covers(0.0) and membership.covers(last_s))
+        if membership.join_s > 0 or membership.leave_s <= last_s
     }
 
 

@@ -66,7 +66,10 @@ def _find_highlighted_trials(run: Run) -> set[Trial]:
             for trial in (best, *find_ties(run, candidates, best))
             if trial.hyperparameters
         }
-    return {trial for candidates in groups if (trial := find_significant_winner(run, candidates)) is not None}
+    winners = set(list_trials(run))
+    for candidates in groups:  # A result that belongs to several scenarios must win in all of them.
+        winners -= set(candidates) - {find_significant_winner(run, candidates)}
+    return winners
 
 
 def _explain_highlights(run: Run) -> str:

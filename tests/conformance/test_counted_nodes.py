@@ -129,6 +129,7 @@ def test_the_mean_starts_with_the_first_join_and_keeps_all_nodes_if_all_leave(tm
     empty = run_experiment(tmp_path, timeline, target=1e-9, run={"stop_at_target": True}, **DIVSHARE)
     rows = aggregate_by_time(empty.logs).set_index("time_s")
     assert rows["node_avg"].dropna().index[0] == 4
+    assert rows["node_avg"][6] == pytest.approx(compute_mean(empty, 6, dict.fromkeys(range(1, 6), (3, 9))))
     (job,) = summarize_jobs(empty.logs).to_dict("records")
     assert (job["basis"], job["nonfinite"], job["time_to_target"]) == ("final evaluation", 0, inf)
     scores = read_scores(empty, inf, final=True)

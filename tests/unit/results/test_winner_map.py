@@ -235,3 +235,11 @@ def test_an_arm_competes_in_every_scenario_that_agrees_with_its_keys():
 def test_equal_final_results_cause_no_warning_about_the_edge():
     variants = [("One", {"train.lr": lr}, [5] * 3) for lr in (1, 2)]
     assert describe_boundary_optima(make_sweep(variants, {"train.lr": [1, 2]})) == []
+
+
+def test_a_result_of_several_scenarios_is_bold_only_if_it_wins_in_all():
+    variants = [("Peers", {"network.fast_mbps": 8}, [5] * 3)]
+    for mbps, seconds in ((100, [5] * 3), (1, NEVER)):
+        variants.append(("Server", {"network.fast_mbps": 8, "algorithm.server_upload_mbps": mbps}, seconds))
+    run = make_sweep(variants, {"network.fast_mbps, algorithm.server_upload_mbps": [[8, 100], [8, 1]]})
+    assert not any(cell.look for row in build_sweep_table(run).rows for cell in row)
