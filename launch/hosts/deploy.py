@@ -485,6 +485,8 @@ class RemoteStarter(remote.LocalStarter):
         with ExitStack() as logins:
             self._connections = logins.enter_context(self._connect_probes(remote_hosts, patient=False))
             plans = self._make_plans(hosts)
+            for name in (name for name, plan in plans.items() if plan.skips_datasets):
+                report_progress(f"host {name} has no room for the datasets, so an observer would fail there")
             if pending_plans := [plan for plan in plans.values() if plan.copies or plan.pip]:
                 # These connections would time out while their answers queue behind the copied data.
                 logins.close()
@@ -779,8 +781,6 @@ def _describe_plans(plans: Sequence[DeploymentPlan], software: Software) -> Iter
     if shared is not None and shared.warning != software.user_modules.find_permission_warning():
         yield str(Note.warning(f"on {shared.host.name}: {shared.warning}"))
     for plan in plans:
-        if plan.skips_datasets:
-            yield f"host {plan.host.name} has no room for the datasets, so it cannot run an observer"
         if plan.host.python is not None and (plan.pip or PACKAGES in plan.copies):
             yield (
                 f"host {plan.host.name}: python = {plan.host.python} lacks packages such as "

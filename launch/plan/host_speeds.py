@@ -206,5 +206,6 @@ def describe_slow_hosts(
             effect = f"so it gets {count or 'none'} of the {longest.arm.nodes} nodes"
         elif split:
             effect = "but the other hosts have no room for its nodes"
-        advice = "if it is only briefly busy, set share = 1 in the hosts file"
-        yield f"host {name} trains {1 / speed:.1f} times slower than the fastest host, {effect}; {advice}"
+        if not split or facts[name].get("node_share", 1) != 1:
+            effect += "; if it is only briefly busy, set share = 1 in the hosts file"
+        yield f"host {name} trains {1 / speed:.1f} times slower than the fastest host, {effect}"
