@@ -378,6 +378,8 @@ def test_a_key_has_an_effect_or_gets_a_note(seed: int, tmp_path: Path) -> None:
     silent = unchanged - noted - find_masked_keys(keys) - set(" ".join(MAY_CHANGE_NOTHING.values()).split())
     if not all(end["sent"] for end in list_node_ends(expected)):  # These keys act on completed transfers.
         silent -= {"adversaries.scale", "network.message_loss", "network.overhead_ms"}
+    if not any(end["round"] for end in list_node_ends(expected)):  # Only finished rounds are evaluated.
+        silent.discard("evaluate.after")
     assert not silent, f"no effect and no note for {silent}: {keys}"
 
 
