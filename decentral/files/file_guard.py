@@ -148,7 +148,10 @@ def _find_users_call() -> FrameType | None:
 def _uses_result(frame: FrameType) -> bool:
     """Return whether ``frame`` uses the value that its current call returns."""
     following = (each for each in dis.get_instructions(frame.f_code) if each.offset > frame.f_lasti)
-    return next(following).opname != "POP_TOP"
+    name = next(following).opname
+    if name == "RETURN_VALUE" and frame.f_back is not None:
+        return _uses_result(frame.f_back)
+    return name != "POP_TOP"
 
 
 def _is_path(value: object) -> bool:

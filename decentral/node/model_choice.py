@@ -73,7 +73,7 @@ class ModelChoice:
         predictor: The pickled call from ``Node.predict_with``, or None if the model itself predicts.
         is_chosen: Whether the algorithm has made that call in its loop.
         chosen: The model at the latest such call, or None.
-        only_choice: The value of ``averagings`` after that call if it was the only one, and otherwise 0.
+        only_choice: 1 plus the rounds that have ended since that call if it was the only one, or else 0.
         awaits_update: Whether the node has computed gradients or an update, but has not applied them yet.
         has_unused_messages: Whether the algorithm has taken messages, and has neither averaged nor applied an
             update since. Messages of an earlier round no longer count once the node trains.
@@ -146,8 +146,8 @@ class ModelChoice:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the algorithm has chosen a model only once, and has averaged several times since."""
-        return 0 < self.only_choice < self.averagings - 1
+        """Whether the algorithm has chosen a model only once, and has finished a later round."""
+        return self.only_choice > 2
 
     @property
     def _has_local_steps(self) -> bool:
@@ -217,7 +217,7 @@ class ModelChoice:
 
     def predicted(self) -> None:
         """Record that the algorithm has chosen the current model for its predictions."""
-        self.only_choice = 0 if self.is_chosen else self.averagings + 1
+        self.only_choice = 0 if self.is_chosen else 1
         self.is_chosen = True
         self._habits.add("averages")
         self._applied_locally = False
@@ -253,6 +253,8 @@ class ModelChoice:
         """
         self._end_averaging(before_change, in_background=in_background)
         self._has_new_messages = False
+        if self.only_choice:
+            self.only_choice += 1
         if self._after_latest_step is not None and is_in_time:
             before_change()
             self.after_training = round_, self._after_latest_step

@@ -170,8 +170,8 @@ class FunctionRunner:
         """Return the next spare module with the weights ``vector``, which is free once ``stack`` closes."""
         model = self.get_model(next(numbers))
         model.load(vector)
-        stack.enter_context(_guard_frozen_parameters(model))
         stack.enter_context(_undo_changes(model.module))
+        stack.enter_context(_guard_frozen_parameters(model))
         stack.enter_context(model.rng_scope())  # This restores the user's own generators at the end.
         for index, generator in enumerate(model.generators):
             reseed(generator, Seeds(seed).integer("generator", index))
@@ -231,7 +231,7 @@ _frozen_checksums: WeakKeyDictionary[torch.nn.Module, dict[str, int]] = WeakKeyD
 
 @contextmanager
 def _guard_frozen_parameters(model: FlatModel) -> Iterator[None]:
-    """Raise ``RunFailed`` if the block changes a parameter that is not part of a node's vector."""
+    """Raise ``RunFailed`` if the block trains a parameter that is not part of a node's vector."""
 
     def checksum(tensor: torch.Tensor) -> int:
         return zlib.crc32(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
@@ -240,10 +240,10 @@ def _guard_frozen_parameters(model: FlatModel) -> Iterator[None]:
     frozen = {name: each for name, each in model.module.named_parameters() if name not in own}
     if model.module not in _frozen_checksums:
         _frozen_checksums[model.module] = {name: checksum(each) for name, each in frozen.items()}
-    versions = {name: each._version for name, each in frozen.items()}
     yield
     for name, each in frozen.items():
-        if each._version != versions[name] and checksum(each) != _frozen_checksums[model.module][name]:
+        was_unfrozen = each.requires_grad or each.grad is not None
+        if was_unfrozen and checksum(each) != _frozen_checksums[model.module][name]:
             raise RunFailed(
                 f"your function changes the frozen parameter model.{name}, which all nodes share; "
                 "work on copy.deepcopy(model) instead"

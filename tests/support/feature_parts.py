@@ -186,7 +186,8 @@ def make_partly_frozen():
 
 
 def scale_weights(model, inputs, factor):
-    model.load_state_dict({name: factor * value for name, value in model.state_dict().items()})
+    for parameter in model.requires_grad_(True).parameters():
+        parameter.data.mul_(factor)
     return model(inputs)
 
 

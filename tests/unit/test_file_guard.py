@@ -87,6 +87,9 @@ def test_a_library_may_start_a_subprocess(guard: FileGuard) -> None:
 def test_a_command_runs_only_if_its_result_is_needed(guard: FileGuard, tmp_path: Path) -> None:
     code = """
 subprocess.run(f'echo new > {path}', shell=True)
+def shell(command):
+    return subprocess.run(command, shell=True)
+shell(f'echo new > {path}')
 results = [subprocess.call('exit 3', shell=True), subprocess.getoutput('echo 4')]
 """
     names = {**NAMES, "path": tmp_path / "notes.txt"}
