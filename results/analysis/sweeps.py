@@ -450,7 +450,8 @@ def _list_limits(entry: str, settings: Mapping[str, Any], tried: Sequence[float]
         graph = settings.get("topology") or {}
         is_regular = entry == "topology.degree" and graph.get("name") == "regular"
         # A regular graph of degree 1 consists of pairs, which must cover all nodes and change over time.
-        needs_two = is_regular and (settings["nodes"] % 2 or not graph["settings"]["dynamic"])
+        is_dynamic = graph.get("settings", {}).get("dynamic", True)
+        needs_two = is_regular and (settings["nodes"] % 2 or not is_dynamic)
         return [2 if needs_two else 1, settings["nodes"] - 1]
     if entry == "algorithm.exchanges":
         return [1, settings["train"]["local_steps"]]
