@@ -5,9 +5,11 @@ An audit hook (PEP 578) sees what Python itself does. It misses compiled code, e
 
 from __future__ import annotations
 
+import ast
 import builtins
 import dis
 import io
+import linecache
 import os
 import subprocess
 import sys
@@ -146,12 +148,23 @@ def _find_users_call() -> FrameType | None:
 
 
 def _uses_result(frame: FrameType) -> bool:
-    """Return whether ``frame`` uses the value that its current call returns."""
+    """Return whether ``frame`` uses the value of its current call, or records whether the call fails."""
     following = (each for each in dis.get_instructions(frame.f_code) if each.offset > frame.f_lasti)
     name = next(following).opname
-    if name == "RETURN_VALUE" and frame.f_back is not None:
-        return _uses_result(frame.f_back)
-    return name != "POP_TOP"
+    outcomes = set(_list_outcomes(frame))
+    if ast.Assign in outcomes or name not in ("POP_TOP", "RETURN_VALUE"):
+        return True
+    is_returned = name == "RETURN_VALUE" or ast.Return in outcomes
+    return is_returned and frame.f_back is not None and _uses_result(frame.f_back)
+
+
+def _list_outcomes(frame: FrameType) -> Iterator[type[ast.stmt]]:
+    """Yield the types of the later statements of a ``try`` that begins with the current call of ``frame``."""
+    source = "".join(linecache.getlines(frame.f_code.co_filename))
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Try) and node.handlers and node.body[0].lineno == frame.f_lineno:
+            blocks = [node.body[1:], node.orelse, *(handler.body for handler in node.handlers)]
+            yield from (type(statement) for block in blocks for statement in block)
 
 
 def _is_path(value: object) -> bool:

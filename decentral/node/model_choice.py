@@ -9,7 +9,7 @@ from decentral import FloatArray
 from decentral.buffers import allocate_vector, copy_vector, have_equal_bits
 
 _SAVED = ("averaged", "averagings", "trained")
-_SAVED_IF_SET = {"after_training": None, "predictor": None, "is_chosen": False, "only_choice": 0}
+_SAVED_IF_SET = {"after_training": None, "predictor": None, "is_chosen": False, "single_call_age": 0}
 _UNDONE = ("averaged", "trained", "after_training", "predictor", "chosen")
 
 
@@ -73,7 +73,7 @@ class ModelChoice:
         predictor: The pickled call from ``Node.predict_with``, or None if the model itself predicts.
         is_chosen: Whether the algorithm has made that call in its loop.
         chosen: The model at the latest such call, or None.
-        only_choice: 1 plus the rounds that have ended since that call if it was the only one, or else 0.
+        single_call_age: If there was only one such call, 1 plus the rounds that have ended since, or else 0.
         awaits_update: Whether the node has computed gradients or an update, but has not applied them yet.
         has_unused_messages: Whether the algorithm has taken messages, and has neither averaged nor applied an
             update since. Messages of an earlier round no longer count once the node trains.
@@ -94,7 +94,7 @@ class ModelChoice:
         self.predictor: bytes | None = None
         self.is_chosen = False
         self.chosen: FloatArray | None = None
-        self.only_choice = 0
+        self.single_call_age = 0
         self.awaits_update = False
         self.has_unused_messages = False
         self.idle_rounds = 0
@@ -147,7 +147,7 @@ class ModelChoice:
     @property
     def is_outdated(self) -> bool:
         """Whether the algorithm has chosen a model only once, and has finished a later round."""
-        return self.only_choice > 2
+        return self.single_call_age > 2
 
     @property
     def _has_local_steps(self) -> bool:
@@ -217,7 +217,7 @@ class ModelChoice:
 
     def predicted(self) -> None:
         """Record that the algorithm has chosen the current model for its predictions."""
-        self.only_choice = 0 if self.is_chosen else 1
+        self.single_call_age = 0 if self.is_chosen else 1
         self.is_chosen = True
         self._habits.add("averages")
         self._applied_locally = False
@@ -253,8 +253,8 @@ class ModelChoice:
         """
         self._end_averaging(before_change, in_background=in_background)
         self._has_new_messages = False
-        if self.only_choice:
-            self.only_choice += 1
+        if self.single_call_age:
+            self.single_call_age += 1
         if self._after_latest_step is not None and is_in_time:
             before_change()
             self.after_training = round_, self._after_latest_step

@@ -97,3 +97,34 @@ results = [subprocess.call('exit 3', shell=True), subprocess.getoutput('echo 4')
         exec(code, names)
     assert names["results"] == [3, "4"]
     assert not names["path"].exists()
+
+
+def test_a_command_runs_if_a_try_statement_records_its_failure(guard: FileGuard, tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text("""
+has_tool = False
+try:
+    subprocess.run(
+        ['false'], check=True
+    )
+    has_tool = True
+except Exception:
+    pass
+def succeeds(command):
+    try:
+        subprocess.check_call(command, shell=True)
+    except subprocess.CalledProcessError:
+        return False
+    return True
+results = [has_tool, succeeds('false'), succeeds('true')]
+succeeds(f'echo new > {path}')
+try:
+    subprocess.run(f'echo new > {path}', shell=True, check=True)
+except subprocess.CalledProcessError:
+    print('failed')
+""")
+    names = {**NAMES, "path": tmp_path / "notes.txt"}
+    with guard.protect(needs_output=True):
+        exec(compile(script.read_text(), script, "exec"), names)
+    assert names["results"] == [False, False, True]
+    assert not names["path"].exists()
