@@ -425,6 +425,8 @@ def test_examples_are_not_flagged(find_in_job, load, name):
         tables["data"] = {"name": "digits"}
     if "uses_torch" in DOCUMENTED[name]:
         tables["data"] = {"name": "digits", "public_samples": 16}
+    if name == "two_architectures":
+        tables["data"]["model"] = "two_architectures:Both"
     assert find_in_job(f"{name}:{class_name}", settings, **tables) == {None}
 
 
