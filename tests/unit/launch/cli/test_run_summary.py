@@ -49,7 +49,7 @@ def test_the_estimate_for_tcp_is_no_warning_and_is_kept_for_the_report(tmp_path:
     [
         ([""], "download bandwidth is unlimited, and messages travel without the overhead of TCP."),
         (["tcp = true, contention = 'both'"], "both limited, and messages travel with the overhead of TCP."),
-        (["", "tcp = true"], "differ in whether they limit download bandwidth or emulate TCP."),
+        (["", "tcp = true"], "differ in whether they limit download bandwidth or emulate TCP or queues."),
     ],
 )
 def test_the_result_states_the_assumptions_of_the_network(tmp_path, arms, expected):
