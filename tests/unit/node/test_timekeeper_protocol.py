@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from decentral import INFINITE_NS
 from decentral.codec import encode
 from decentral.errors import WireError
-from decentral.messages import ANY_TAG, MessageInfo, QueueRule, Role, Served, Totals
+from decentral.messages import ANY_TAG, Measurements, MessageInfo, QueueRule, Role, Served, Totals
 from decentral.node.timekeeper_protocol import (
     AdvanceGrant,
     AdvanceRequest,
@@ -42,6 +42,7 @@ TOTALS = st.builds(Totals, TIME, TIME, TIME, TIME)
 SERVED = st.lists(st.builds(Served, NODE, INT64, INT64, st.booleans()), max_size=4)
 PAIRS = st.lists(st.tuples(NODE, INT64), max_size=5)
 NUMBERS = st.lists(INT64, max_size=8)
+MEASURED = st.builds(Measurements, st.lists(TIME, max_size=5), st.lists(st.tuples(NODE, TOTALS), max_size=3))
 ITEMS = st.lists(st.builds(MessageInfo, NODE, TIME, INT64, INT64, INT64, st.sampled_from(Role)), max_size=5)
 PUTS = st.lists(st.builds(Enqueue, TIME, st.sampled_from(get_args(QueueRule)), ITEMS), max_size=3)
 # Give every field a strategy. For a missing field, even one with a default, Hypothesis draws any integer.
@@ -53,7 +54,7 @@ FROM_NODES = st.one_of(
     st.builds(Saved, NODE, st.text(), TIME, st.none() | INT64, st.none() | st.text()),
 )
 FROM_TIMEKEEPER = st.one_of(
-    st.builds(AdvanceGrant, NODE, TIME, st.booleans(), PAIRS, SERVED, NUMBERS, TOTALS),
+    st.builds(AdvanceGrant, NODE, TIME, st.booleans(), PAIRS, SERVED, NUMBERS, TOTALS, st.none() | MEASURED),
     st.builds(TransferUpdate, NODE, SERVED, NUMBERS),
     st.builds(Stop, NODE, TIME, SERVED, NUMBERS, TOTALS),
     st.builds(NodeFailed, NODE, NODE, TIME),
