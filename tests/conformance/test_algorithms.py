@@ -152,7 +152,7 @@ def test_training_approaches_the_optimum(name: str, tmp_path: Path) -> None:
     assert distances[-1] < 0.4 * distances[0]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.exhaustive_repeats
 @each_algorithm
 def test_only_honest_nodes_are_evaluated_and_traffic_is_unchanged(name: str, tmp_path: Path) -> None:
     """Two nodes send noise. They are not evaluated, and timing and traffic stay the same."""
@@ -177,7 +177,7 @@ def test_only_honest_nodes_are_evaluated_and_traffic_is_unchanged(name: str, tmp
             assert disturbed.column("round", key) == baseline.column("round", key)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.exhaustive_repeats
 @each_algorithm
 def test_merge_at_end_gives_every_node_the_mean_model(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -229,7 +229,7 @@ def test_messages_fit_the_receive_buffers(name: str, tmp_path: Path, monkeypatch
     assert max(sizes) <= models.shape[1] + 1
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("ends", [{"max_rounds": 40}, {"max_rounds": None, "time_limit_s": 80.0}])
 @each_algorithm
 def test_planned_traffic_matches_emulation_with_uneven_compute(name: str, ends: dict[str, Any]) -> None:

@@ -28,6 +28,7 @@ from tests.support.tiers import mark_exhaustive
 LIMIT = {"max_rounds": None, "time_limit_s": 4 * ROUND_S}
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", mark_exhaustive(range(4), except_for=[3]))
 @pytest.mark.parametrize("variant", ARMS)

@@ -142,6 +142,7 @@ def test_scores_mark_the_nodes_that_count(results: Any) -> None:
     assert "only 3 of 6 nodes" in summarize_for_terminal(results.logs)[2]
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("timeline", "tables"),
     [

@@ -27,6 +27,7 @@ def build(name, model, **settings):
     )
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("augment", [False, True])
 def test_a_copy_of_gn_lenet_trains_like_the_built_in_one(augment):

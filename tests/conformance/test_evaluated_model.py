@@ -139,7 +139,7 @@ def assert_saved_models_are_evaluated(arm: Arm, result: Result) -> None:
     assert [curve[-1][1] for curve in curves(result)] == pytest.approx(expected)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("mixes", ["a", "uuaaaaaa", "aaaauuuu", "ua", "b"])
 @pytest.mark.parametrize(
     ("name", "order"), [("Ring", "txm"), ("Ring", "xmt"), ("Ring", "mtx"), ("Push", "txm"), ("Push", "txmt")]

@@ -9,6 +9,7 @@ from decentral.launch.plan.study import load_study_file
 from tests.support import feature_parts
 from tests.support.harness import run
 from tests.support.resumed_runs import assert_resume_is_identical
+from tests.support.tiers import mark_exhaustive
 
 pytestmark = pytest.mark.slow
 
@@ -17,6 +18,8 @@ FEATURES = (
     *("uses_torch", "predict_with", "data.model", "buffer", "norm", "sampling", "deadline", "fragments"),
     *("adversaries", "departures", "resume", "own map", "links"),
 )
+PAIRS = list(combinations(FEATURES, 2))
+PAIRS_IN_CI = [pair for pair in PAIRS if "sampling" in pair or "norm" in pair]
 
 
 def load_arm(features, folder, *, server):
@@ -63,7 +66,7 @@ def read_metrics(result):
     return [line[key] for line in lines for key in ("time_s", "test_loss", "test_acc") if key in line]
 
 
-@pytest.mark.parametrize("pair", list(combinations(FEATURES, 2)), ids="+".join)
+@pytest.mark.parametrize("pair", mark_exhaustive(PAIRS, except_for=PAIRS_IN_CI), ids="+".join)
 def test_a_pair_of_features(pair, tmp_path, monkeypatch):
     features = set(pair)
     server = bool(features & {"sampling", "deadline"}) or not features & {

@@ -186,7 +186,7 @@ def test_automatic_checkpoints_work_if_a_client_outlasts_the_server(algorithm: s
         assert resume_from(saved[-1], study.jobs[0], executor) == expected
 
 
-@pytest.mark.parametrize("seed", list_seeds(14, 108))
+@pytest.mark.parametrize("seed", list_seeds(4, 108))
 def test_the_last_extendable_checkpoint_suits_a_later_limit(seed: int, tmp_path: Path) -> None:
     for attempt, keys in enumerate(generate_candidates(seed)):
         shorter = build(keys | ({"checkpoint.every": 1} if seed % 2 else {}))
@@ -277,7 +277,7 @@ def assert_same_history(shorter: Events, longer: Events, before_s: float) -> Non
     assert [attack for attack in attacks if attack not in all_attacks] == []
 
 
-@pytest.mark.parametrize("seed", list_seeds(27, 108, also=(90, 210, 216, 306, 453, 459, 483)))
+@pytest.mark.parametrize("seed", list_seeds(4, 108, also=(90, 210, 216, 306, 453, 459, 483)))
 def test_a_later_limit_keeps_the_history(seed: int, tmp_path: Path) -> None:
     keys = generate(seed) | {"run.merge_at_end": False}
     if "run.time_limit_s" in keys:

@@ -77,6 +77,7 @@ def run_both(
     return target, time_s
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("churn", [pytest.param(False, marks=pytest.mark.exhaustive), True])
 @pytest.mark.parametrize("variant", list_variants(*KINDS, "fedavg", "centralized"))
 def test_stop_changes_nothing_up_to_the_target_and_ignores_the_order_of_nodes(
@@ -100,6 +101,7 @@ def test_equal_nodes_stop_within_two_rounds(
         assert sum(line["event"] == "round" and line["time_s"] > time_s for line in events(log)) <= 2
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("variant", "tables", "fraction"),
     [

@@ -65,6 +65,7 @@ def make_training_arm(name, task, optimizer, layers, steps, **settings):
     )
 
 
+@pytest.mark.exhaustive_repeats
 @each_algorithm
 @pytest.mark.parametrize(("task", "optimizer", "layers", "steps"), COMBINATIONS)
 def test_each_combination_learns_or_is_refused(*, name, task, optimizer, layers, steps, tmp_path):

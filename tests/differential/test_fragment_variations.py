@@ -113,11 +113,9 @@ def test_active_settings_equal_a_numpy_loop(tmp_path):
         assert sent_bytes[str(i)] == plain.ROUNDS * plain.INITIAL.size * (1 if "dtype" in settings else 4)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.linux
-@pytest.mark.parametrize(
-    "queues", [{}, pytest.param({"queue_ms": 50.0}, marks=pytest.mark.exhaustive)], ids=str
-)
+@pytest.mark.parametrize("queues", [{}, {"queue_ms": 50.0}], ids=str)
 def test_the_same_bits_everywhere_with_torch_and_batch_norm(queues, tmp_path, monkeypatch):
     links = {"fast_mbps": 0.1, "stragglers": 2, "straggler_factor": 10.0, "sd_mbps": 0.0, "min_mbps": 0.001}
     links |= {"tcp": True, "contention": "both", **queues}

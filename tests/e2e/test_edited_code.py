@@ -221,6 +221,7 @@ def test_a_resume_uses_the_copy_and_the_files_around_the_original(ending: dict[s
     assert read_warnings(run) == ""
 
 
+@pytest.mark.exhaustive
 def test_a_fixed_crash_is_resumed_and_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     write_step("1 if t < 9 else 1 / 0")
     crashing = STEP.read_text()

@@ -72,6 +72,7 @@ assert read_models(train(2)) == read_models(train(2, out="whole")) != read_model
     assert len([*tmp_path.glob("out/*")]) == 2
 
 
+@pytest.mark.exhaustive
 def test_a_changed_experiment_starts_a_new_run(tmp_path: Path) -> None:
     code = """
 pathlib.Path("helper.py").write_text("from decentral.tasks.synthetic import Quadratic as Task")

@@ -135,6 +135,7 @@ pathlib.Path("snapshots").mkdir()
     assert files[2].read_text() == log
 
 
+@pytest.mark.exhaustive
 def test_bookkeeping_in_the_settings_causes_only_a_warning(tmp_path: Path) -> None:
     top = "import os, time\nCONFIG.update(name=f'run-{time.time_ns()}', started=time.time())\n"
     top += "options.pid = os.getpid()"
@@ -142,6 +143,7 @@ def test_bookkeeping_in_the_settings_causes_only_a_warning(tmp_path: Path) -> No
     assert read_scales(tmp_path) == [1.0] * 6
 
 
+@pytest.mark.exhaustive
 def test_calls_of_imported_modules_do_not_prevent_a_resume(tmp_path: Path) -> None:
     """Python compiles ``math.sqrt(...)`` differently if it sees the import, and shares equal constants."""
     top = "import math\nclass Options:\n    scale = property(lambda _: math.sqrt(max((1, 4))))\n"
@@ -150,6 +152,7 @@ def test_calls_of_imported_modules_do_not_prevent_a_resume(tmp_path: Path) -> No
     assert read_scales(tmp_path) == [2.0] * 6
 
 
+@pytest.mark.exhaustive
 def test_no_resume_command_is_printed_for_a_run_that_cannot_be_resumed(tmp_path: Path) -> None:
     run = run_script(tmp_path, "options.function = lambda: 0")
     path = run / "manifest.json"
@@ -213,6 +216,7 @@ dc.run(experiment, out="out", report=False, executor="processes")
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.linux
 def test_every_process_and_a_resume_see_the_arguments_of_the_script(tmp_path: Path) -> None:
     for name, text in MODULES.items():

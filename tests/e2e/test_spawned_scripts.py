@@ -101,6 +101,7 @@ assert train(**settings) == train([1], **settings) + train([2], **settings)
     assert "one at a time" not in output
 
 
+@pytest.mark.exhaustive
 def test_an_edit_during_the_run_keeps_the_jobs_in_the_workers(tmp_path: Path) -> None:
     (tmp_path / "edited.py").write_text(
         "import config\nfrom decentral.nodes.dpsgd import DPsgd\nclass Mine(DPsgd): pass\n"

@@ -266,7 +266,7 @@ def assert_curves_complete(run: Path, arm: str, points: Sequence[Sequence[float]
         np.testing.assert_allclose(scores, expected, rtol=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_tracker_receives_every_curve_point_over_two_sessions(often: Path, tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(
         CUSTOM_TRACKERS.replace('score=scores["node_avg"]', "scores=dict(scores)")

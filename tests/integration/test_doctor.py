@@ -87,6 +87,7 @@ def test_healthy_hosts_pass_all_checks(lab: Lab) -> None:
     assert list(odd_folder.iterdir()) == list((lab.path / "a").iterdir()) == []
 
 
+@pytest.mark.exhaustive
 def test_each_broken_host_is_reported_without_blocking_the_others(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,6 +129,7 @@ def test_hosts_that_cannot_listen_are_reported(lab: Lab) -> None:
     assert "host b: cannot listen on bind = 192.0.2.7: Cannot assign requested address" in result.stderr
 
 
+@pytest.mark.exhaustive
 def test_network_file_is_written_only_if_all_links_were_measured(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -116,6 +116,7 @@ def test_spread_job_restarts_without_a_lost_ray_node(tmp_path: Path) -> None:
     clean_up_after_killed_agent()
 
 
+@pytest.mark.exhaustive
 def test_the_same_bits_as_in_one_process(raylets: dict[str, int], tmp_path: Path) -> None:
     with Run(tmp_path / "inline", short_experiment(), "--executor", "inline") as run:
         assert run.wait_for_exit() == 0, run.output

@@ -241,6 +241,7 @@ def test_parallel_jobs_match_jobs_run_alone(processes: ClusterExecutor, tmp_path
         assert np.stack(found).tobytes() == alone.tobytes()
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.skipif(torch.cuda.is_available(), reason="with a visible GPU, trainers are not forked")
 @pytest.mark.parametrize("at_once", [False, True], ids=["one after another", "at once"])
 def test_a_host_loads_each_task_once(processes: ClusterExecutor, tmp_path: Path, at_once: bool) -> None:

@@ -121,6 +121,7 @@ def test_logs_are_collected_until_shortly_before_a_power_cut(lab3: Lab, tmp_path
         assert max(lags_s) <= MAX_LOG_LAG_S
 
 
+@pytest.mark.exhaustive
 def test_full_disk_on_a_host_is_reported_as_the_cause(lab3: Lab, tmp_path: Path) -> None:
     """A host's disk fills up in the middle of a run."""
     disk = "/srv/scratch"

@@ -12,7 +12,6 @@ from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import START_TIMEOUT_S, Run, inline_results, pause_node, read_json_lines
 from tests.support.lab_faults import SPLIT, STOP_ON_FAILURE
-from tests.support.tiers import mark_exhaustive
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(900)]
@@ -29,7 +28,8 @@ def pull_cable(lab: Lab) -> None:
     lab.pull_cable(2)
 
 
-@pytest.mark.parametrize("strike", mark_exhaustive([power_cut, pull_cable], except_for=[pull_cable]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("strike", [power_cut, pull_cable])
 def test_run_continues_without_the_nodes_of_a_lost_host(
     strike: Callable[[Lab], None], lab3: Lab, tmp_path: Path
 ) -> None:

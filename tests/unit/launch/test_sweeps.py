@@ -412,7 +412,7 @@ def test_changed_custom_code_or_data_prevents_reuse(tmp_path: Path, monkeypatch:
     assert reused_arms() == {"Mosaic"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_each_scenario_gets_its_own_hyperparameters(tmp_path: Path) -> None:
     """Large steps approach the optimum faster, but with very noisy gradients they lead away from it."""
     run_folder, output = run_cli(tmp_path, PER_SCENARIO)

@@ -149,8 +149,8 @@ def test_augmentation_is_seeded_and_only_affects_training() -> None:
     assert loaded.evaluate(learner.x, "train") == plain.evaluate(learner.x, "train")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("model", mark_exhaustive(["gn_lenet", "resnet20"], except_for=["gn_lenet"]))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("model", ["gn_lenet", "resnet20"])
 def test_executors_and_resumed_jobs_agree(
     model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,7 +192,7 @@ def test_the_rules_choose_the_engine(settings: dict, rules: str, engine: str) ->
     assert load_task(training, {}).engine(training.sgd, {2}).name == engine
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("images")
 def test_an_ordinary_resnet20_passes_the_trial() -> None:
     settings = DataSettings(

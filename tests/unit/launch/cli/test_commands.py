@@ -25,7 +25,6 @@ from decentral.launch.plan import plan
 from decentral.launch.plan.study import load_study_file
 from decentral.launch.plan.traffic import estimate_traffic
 from tests.support.paths import ROOT
-from tests.support.tiers import mark_exhaustive
 
 HEAVY_MODULES = ("torch", "matplotlib", "pandas", "zmq", "scipy", "sklearn")
 
@@ -253,14 +252,8 @@ class TestPlan:
         assert f"{5 * 4 * 3 * 6 * 2} jobs" in result.output
         assert "only the first seed was checked" in result.output
 
-    @pytest.mark.slow_repeats
-    @pytest.mark.parametrize(
-        "name",
-        mark_exhaustive(
-            built_in_experiments(),
-            except_for=[name for name in built_in_experiments() if not name.startswith("winner")],
-        ),
-    )
+    @pytest.mark.exhaustive_repeats
+    @pytest.mark.parametrize("name", built_in_experiments())
     def test_built_in_experiments_are_valid(
         self, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:

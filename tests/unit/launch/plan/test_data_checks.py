@@ -502,7 +502,7 @@ PUSH = "algorithm = { name = 'swift_push', recipients = 3 }"
 PUSH_FLUSHED = "algorithm = { name = 'swift_push', recipients = 3, queue = 'flush' }"
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("shared", "arms", "note"),
     [
@@ -545,6 +545,7 @@ def test_arms_that_will_give_the_same_models_are_noted(
 COMPLETE, FRAGMENTED = "topology = 'complete'", f"{MOSAIC}\nfragments = {{ count = 4, map = 'global' }}"
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arms", "noted"),

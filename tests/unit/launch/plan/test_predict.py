@@ -242,6 +242,7 @@ class TestPartialModels:
             prediction.per_round["made"].bytes
         )
 
+    @pytest.mark.exhaustive_repeats
     @pytest.mark.slow
     @pytest.mark.parametrize("merge_at_end", [False, True])
     @pytest.mark.parametrize("name", ["sgp", "shatter", "teleportation", "dpsgd"])
@@ -265,6 +266,7 @@ class TestPartialModels:
         models = prediction.per_round["made"].bytes / job.world.outline.model_bytes
         assert traffic.models == pytest.approx(models - merged, rel=1e-3)
 
+    @pytest.mark.exhaustive_repeats
     @pytest.mark.slow
     @pytest.mark.parametrize("name", ["topk", "subsampling", "choco", "jwins"])
     def test_sparse_message_sizes_match_the_trained_job(self, name: str, tmp_path: Path) -> None:
