@@ -56,6 +56,7 @@ RELEASES = {
     "b7fd7f77": ("all", "own", "features", "automatic"),
     "a36ba498": ("all", "own", "features", "automatic", "functions"),
     "6dd9d6b8": ("all", "own", "features", "automatic", "functions", "models"),
+    "31858793": ("all", "own", "features", "automatic", "functions", "models", "queues"),
 }
 """The runs in the archive of each release."""
 CONVOLUTION_RUN = "a36ba498.convolution", "convolution"
@@ -69,6 +70,7 @@ if not os.environ.get("DECENTRAL_RELEASED"):  # The runs in that folder cover ne
         ("b7fd7f77", "automatic"),
         ("a36ba498", "functions"),
         ("6dd9d6b8", "models"),
+        ("31858793", "queues"),
     }
 REPEATED_EXPERIMENTS = {
     ("4cd385f7", "own"),
@@ -78,6 +80,7 @@ REPEATED_EXPERIMENTS = {
     ("b7fd7f77", "features"),
     *(("a36ba498", name) for name in RELEASES["b7fd7f77"]),
     *(("6dd9d6b8", name) for name in RELEASES["a36ba498"]),
+    *(("31858793", name) for name in RELEASES["6dd9d6b8"]),
 }
 """The runs whose experiment file is also in an earlier archive."""
 ROUNDING_NOISE = {"Pairs": [*range(6), *range(60, 66)]}

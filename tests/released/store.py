@@ -3,7 +3,7 @@
     python -m tests.released.store VERSION.tar.xz [PROGRAM ...]
 
 PROGRAM is the command that starts the released version; the default is ``decentral``. The archive holds the
-documented interface, the platform, and six runs with checkpoints, logs and models:
+documented interface, the platform, and seven runs with checkpoints, logs and models:
 
 * ``all``: every algorithm on the quadratic task.
 * ``own``: a custom task and a custom algorithm.
@@ -15,6 +15,8 @@ documented interface, the platform, and six runs with checkpoints, logs and mode
   schedule in rounds.
 * ``models``: ``data.model``, compiled convolutions, ``node.predict_with``, vectors in PyTorch's order and
   streaming TCP with download limits.
+* ``queues``: queues, Winograd's method, a map of fragments that changes, ``measures_links``, ``node.link``,
+  ``model_order`` and a node that leaves.
 """
 
 from __future__ import annotations
@@ -378,6 +380,87 @@ class Ensemble:
             node.update(average, received, whole)
             node.predict_with(vote, others=[node.frozen(message.values) for message in received])
 '''
+QUEUES_EXPERIMENT = """
+name = "queues"
+nodes = 4
+seeds = [1]
+target = 0.6
+data = { name = "digits", model = "my_fragments:make_model" }
+[train]
+lr = 0.1
+batch = 8
+local_steps = 2
+[network]
+name = "star"
+fast_mbps = 20.0
+stragglers = 1
+queue_ms = 50
+[compute]
+time_per_step = 0.005
+[run]
+max_rounds = 40
+test_after = 20
+[checkpoint]
+every = 8
+[[arm]]
+name = "Growing"
+algorithm = "my_fragments:Growing"
+fragments.count = 2
+[[arm]]
+name = "Leaving"
+algorithm = { name = "divshare", recipients = 2 }
+fragments.count = 4
+network = { concurrency = "all", loss = 0.01 }
+timeline = [{ nodes = [3], from_s = 0.3, away = true }]
+"""
+QUEUES_MODULE = '''"""A model with wide convolutions, and a variant of DivShare that measures its links."""
+
+from dataclasses import dataclass, replace
+from typing import ClassVar
+
+import numpy as np
+from torch import nn
+
+from decentral.mixing import Fragmenter, average
+from decentral.topology.graphs import draw_recipients
+
+
+def make_model():
+    convolutions = nn.Conv2d(1, 16, 3, padding=1), nn.Tanh(), nn.Conv2d(16, 16, 3, padding=1), nn.Tanh()
+    return nn.Sequential(*convolutions, nn.AvgPool2d(2), nn.Flatten(), nn.Linear(256, 10))
+
+
+def keep_bias(x, received):
+    own = x[-10:].copy()
+    x = average(x, received)
+    x[-10:] = own
+    return x
+
+
+@dataclass(frozen=True, kw_only=True)
+class Growing:
+    """Every node sends more and more fragments, prefers fast links, and keeps its last bias."""
+
+    synchronous: ClassVar[bool] = False
+    topology: ClassVar[None] = None
+    measures_links: ClassVar[bool] = True
+    local_steps: int
+    fragmenter: Fragmenter
+
+    def run(self, node):
+        fragments = node.fragments(lambda t: replace(self.fragmenter, count=2 + t // 10))
+        for t in node.rounds():
+            node.train(self.local_steps)
+            weights = np.array([node.link(j).bandwidth_bps for j in node.peers])
+            rng = node.rng("recipients", t)
+            count = len(fragments.at(t))
+            chosen = draw_recipients(rng, node.peers, fragments=count, count=2, weights=weights)
+            outgoing = [(j, node.message(t, k, fragments)) for k, row in enumerate(chosen) for j in row]
+            node.outqueue.put(node.shuffled(outgoing, t), queue="flush")
+            received = node.inqueue.take_latest()
+            node.record(delay_ns=max((each.arrived_ns - each.time_ns for each in received), default=0))
+            node.update(keep_bias, received, fragments, model_order=True)
+'''
 MIXING_MATRIX = """\
 0.6 0.3 0.0 0.1
 0.1 0.6 0.3 0.0
@@ -443,6 +526,7 @@ COMMANDS = [
     "help",
     "convert",
     "runs",
+    "new",
 ]
 
 
@@ -527,12 +611,14 @@ def main() -> None:
         "automatic": AUTOMATIC_EXPERIMENT,
         "functions": FUNCTIONS_EXPERIMENT,
         "models": MODELS_EXPERIMENT,
+        "queues": QUEUES_EXPERIMENT,
     }
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         (folder / "my_file.py").write_text(CUSTOM_MODULE, encoding="utf-8")
         (folder / "my_functions.py").write_text(FUNCTIONS_MODULE, encoding="utf-8")
         (folder / "my_models.py").write_text(MODELS_MODULE, encoding="utf-8")
+        (folder / "my_fragments.py").write_text(QUEUES_MODULE, encoding="utf-8")
         shutil.copy(ROOT / "tests" / "regression" / "tasks.py", folder / "regression_tasks.py")
         (folder / "weights.txt").write_text(MIXING_MATRIX, encoding="utf-8")
         for example in ("cmfd", "fedbuff", "fedprox", "powergossip"):

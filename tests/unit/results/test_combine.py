@@ -205,7 +205,9 @@ def test_a_sweep_needs_the_same_seeds_in_all_arms(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("release", ["4ed473b", "4cd385f7", "a525c882", "b7fd7f77", "a36ba498", "6dd9d6b8"])
+@pytest.mark.parametrize(
+    "release", ["4ed473b", "4cd385f7", "a525c882", "b7fd7f77", "a36ba498", "6dd9d6b8", "31858793"]
+)
 def test_keys_that_a_release_lacks_are_no_difference(tmp_path, release):
     old = unpack(release, tmp_path) / "all"
     has_old_defaults = release in ("4ed473b", "4cd385f7", "a525c882")
@@ -217,7 +219,9 @@ def test_keys_that_a_release_lacks_are_no_difference(tmp_path, release):
     assert group(old, new) == ([arm["name"] for arm in resolved["arms"]], "")
 
 
-@pytest.mark.parametrize("release", ["4ed473b", "4cd385f7", "a525c882", "b7fd7f77", "a36ba498", "6dd9d6b8"])
+@pytest.mark.parametrize(
+    "release", ["4ed473b", "4cd385f7", "a525c882", "b7fd7f77", "a36ba498", "6dd9d6b8", "31858793"]
+)
 def test_a_released_run_has_the_settings_of_its_repeat(tmp_path, release):
     old = unpack(release, tmp_path) / "all"
     resolved = load_experiment(RunFolder(old)).resolved()
