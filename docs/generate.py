@@ -34,7 +34,8 @@ def render_keys() -> str:
     text = [
         "# Experiment keys",
         "This page lists every key of an experiment file. It is generated from the code that validates "
-        "experiments. For a complete example, see [default.toml](../../launch/experiments/default.toml).",
+        "experiments. For a complete example, see "
+        "[quickstart.toml](../../launch/experiments/quickstart.toml).",
         "To read about a key in a terminal, run for example `decentral help train.lr`. To check a file, run "
         "`decentral validate my.toml`, which reports mistakes and says how to fix them.",
         "`[sweep]`, `[tune]` and the keys in the first table apply to the whole experiment. You can set any "
