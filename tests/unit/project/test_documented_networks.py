@@ -1,0 +1,92 @@
+"""Tests that the manual compares algorithms on a network with queues, and names the network of its results.
+
+A network without TCP and queues can rank algorithms differently; see docs/results/validation.md.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import tomllib
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from decentral.launch.experiment.document import built_in_experiments, merge_tables
+from tests.support.paths import ROOT
+
+NOTEBOOK = "docs/tutorial.ipynb"
+STARTER_STUDY = "launch/templates/experiment.toml.txt"
+GUIDES = sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("docs/guides/*.md"))
+SOURCES = ["README.md", "docs/get-started.md", "docs/tutorial.md", NOTEBOOK, STARTER_STUDY, *GUIDES]
+WITHOUT_QUEUES = {
+    # The guide shows examples/dfedsam/experiment.toml, whose results are in examples/README.md.
+    # Training takes most of each round, and the ranking is the same with queues.
+    ("docs/guides/own-algorithm.md", "dfedsam"),
+}
+"""The source and name of each comparison that may leave out ``queue_ms``."""
+NETWORK_STATEMENT = re.compile(
+    r"ideal network|network is ideal|queues\]\(validation\.md\)|emulated network|network models"
+)
+
+
+def find_dictionaries(code: str) -> Iterator[dict[str, Any]]:
+    """Yield the dictionaries in the Python ``code`` that consist only of literals."""
+    for node in ast.walk(ast.parse(code)):
+        if isinstance(node, ast.Dict):
+            with suppress(ValueError):
+                yield ast.literal_eval(node)
+
+
+def find_experiments(source: str) -> list[dict[str, Any]]:
+    """Return the experiments in the file ``source`` that have their own arms or inherit them."""
+    text = (ROOT / source).read_text(encoding="utf-8")
+    if source == STARTER_STUDY:
+        toml, python = [text], []
+    elif source == NOTEBOOK:
+        cells = json.loads(text)["cells"]
+        toml, python = [], ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"]
+    else:
+        toml = re.findall(r"^```toml\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+        toml += re.findall(r"\.toml <<'END'\n(.*?)^END", text, re.DOTALL | re.MULTILINE)
+        python = re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+    tables = [*map(tomllib.loads, toml), *(table for code in python for table in find_dictionaries(code))]
+    return [table for table in tables if "arm" in table or "like" in table]
+
+
+def inherit(experiment: dict[str, Any]) -> dict[str, Any]:
+    """Return ``experiment`` with the keys of the built-in experiment that its key ``like`` names."""
+    if "like" not in experiment:
+        return experiment
+    parent = tomllib.loads(built_in_experiments()[experiment["like"]].read_text(encoding="utf-8"))
+    return merge_tables(inherit(parent), experiment)
+
+
+def lacks_queues(experiment: dict[str, Any]) -> bool:
+    """Return whether ``experiment`` compares arms on limited emulated links without queues."""
+    experiment = inherit(experiment)
+    networks = [merge_tables(experiment, arm).get("network", "ideal") for arm in experiment.get("arm", [])]
+    tables = [{"name": network} if isinstance(network, str) else network for network in networks]
+    limited = [table for table in tables if table.get("name", "ideal") not in ("ideal", "real")]
+    return len(networks) > 1 and any("queue_ms" not in table for table in limited)
+
+
+def test_comparisons_on_limited_links_use_queues() -> None:
+    experiments = {source: find_experiments(source) for source in SOURCES}
+    assert all(experiments[source] for source in ("README.md", NOTEBOOK, STARTER_STUDY))
+    found = {
+        (source, experiment.get("name"))
+        for source in SOURCES
+        for experiment in experiments[source]
+        if lacks_queues(experiment)
+    }
+    assert found == WITHOUT_QUEUES, "set network.queue_ms = 50 in the example, or update WITHOUT_QUEUES"
+
+
+@pytest.mark.parametrize("page", sorted(path.name for path in ROOT.glob("docs/results/*.md")))
+def test_results_page_names_its_network_at_the_top(page: str) -> None:
+    _title, *paragraphs = (ROOT / "docs/results" / page).read_text(encoding="utf-8").split("\n\n")
+    assert NETWORK_STATEMENT.search(" ".join(paragraphs[:2])), f"say which network {page} used"
