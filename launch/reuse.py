@@ -164,6 +164,8 @@ def _hash_settings(job: Job, digests: dict[object, str]) -> str:
         del table["train"]["threads"]
     if arm.run.rules == "0.4.0":
         del table["run"]["rules"]
+    if table["network"]["settings"].get("tcp_slow_start_after_idle") is True:
+        del table["network"]["settings"]["tcp_slow_start_after_idle"]
     if not arm.data.legacy_inputs:
         del table["data"]["legacy_inputs"]
     if arm.run.legacy_sending == depends_on_sending_rule(table["network"]):  # as in an earlier release

@@ -22,6 +22,7 @@ _COMPONENT_VALUES: Mapping[tuple[str, str], Mapping[str, Any]] = {
 _LINK_VALUES: Mapping[str, Any] = {
     "tcp": False,
     "tcp_window_bytes": None,
+    "tcp_slow_start_after_idle": True,
     "sharing_tolerance": None,
     "queue_ms": None,
 }

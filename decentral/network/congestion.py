@@ -103,10 +103,13 @@ class Congestion:
         self.last_maximum = 0.0
         self.epoch_ns = -1
 
+    def skip_pause(self, pause_ns: int) -> None:
+        """Keep the cubic function from growing during a pause (RFC 9438, 5.8)."""
+        if self.epoch_ns >= 0:
+            self.epoch_ns += pause_ns
+
     def restart(self, pause_ns: int) -> None:
         """Halve the window once for each timeout that fits into a pause, as Linux does (RFC 2861, 3.1)."""
-        if self.epoch_ns >= 0:
-            self.epoch_ns += pause_ns  # RFC 9438, 5.8
         if timeouts := int(pause_ns // self.timeout_ns):
             self.threshold = max(self.threshold, 0.75 * self.window)
             self.window = max(min(self.window, INITIAL_WINDOW), self.window / (1 << min(timeouts, 64)))

@@ -18,7 +18,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
 from decentral import NS_PER_S, AnyArray, IntArray
-from decentral.errors import ConfigError, format_problem
+from decentral.errors import ConfigError, format_problem, format_toml_value
 from decentral.network import tcp
 from decentral.seeding import Seeds
 
@@ -82,6 +82,9 @@ class LinkSettings:
         tcp_window_bytes: The maximum TCP window, in bytes. A connection carries at most this many bytes of
             payload per round trip. This setting requires ``tcp = true``. By default, the window is unlimited.
             To match the default buffers of Linux, use 4194304.
+        tcp_slow_start_after_idle: If true, a TCP connection halves its window for each retransmission timeout
+            (at least 0.2 s) in which it is idle. If false, it keeps its window. This is the Linux setting
+            ``net.ipv4.tcp_slow_start_after_idle``, which is on by default.
         sharing_tolerance: Makes large networks with TCP faster to emulate, by sharing the bandwidth
             approximately. The transfers on a link get new rates only when the link's load misses its
             bandwidth by more than this fraction. No link ever carries more than its bandwidth plus this
@@ -104,6 +107,7 @@ class LinkSettings:
     jitter_ms: Milliseconds = 0.0
     tcp: bool = False
     tcp_window_bytes: Annotated[int, Ge(4096), Le(2**31)] | None = None
+    tcp_slow_start_after_idle: bool = True
     sharing_tolerance: Annotated[float, Ge(0.001), Le(0.1)] | None = None
     queue_ms: Annotated[float, Ge(1), Le(60_000)] | None = None
 
@@ -225,11 +229,12 @@ class NetworkModel:
             "network.sharing_tolerance": (settings.sharing_tolerance, None, "computes no rates"),
             "run.legacy_sending": (self.legacy_sending, False, "does not wait for receipts"),
         }
-        problems = [
-            format_problem(key, value, f"a network with queue_ms {reason}", "remove one of the two keys")
-            for key, (value, needed, reason) in found.items()
-            if value != needed
-        ]
+        problems = []
+        for key, (value, needed, reason) in found.items():
+            if value != needed:
+                fix = "remove this key" if needed is None else f"set it to {format_toml_value(needed)}"
+                advice = f"{fix}, or remove network.queue_ms"
+                problems.append(format_problem(key, value, f"a network with queue_ms {reason}", advice))
         if problems:
             raise ConfigError(problems)
 

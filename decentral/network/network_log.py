@@ -32,6 +32,7 @@ def describe_network(model: NetworkModel, compute_ns: Sequence[int]) -> dict[str
         # These fields are omitted at their defaults, so that the header matches the logs of release 4ed473b.
         **({"tcp": True} if settings.tcp else {}),
         **({} if settings.tcp_window_bytes is None else {"tcp_window_bytes": settings.tcp_window_bytes}),
+        **({} if settings.tcp_slow_start_after_idle else {"tcp_slow_start_after_idle": False}),
         **({} if settings.sharing_tolerance is None else {"sharing_tolerance": settings.sharing_tolerance}),
         **({} if settings.queue_ms is None else {"queue_s": settings.queue_ms / 1000}),
         **({} if model.hosts is None else {"hosts": [*model.hosts]}),

@@ -32,7 +32,7 @@ from decentral.state import Stateful
 
 BURST_NS = 1_000_000
 MIN_BURST_PACKETS = 2
-"""A burst fills the slower link of its path for this long, and has at least this size, as in Linux."""
+"""A burst fills the slowest link of its path for this long, and has at least this size, as in Linux."""
 _LEFT, _RECEIVED, _ACKNOWLEDGED, _TIMER = range(4)
 _NS_PER_BYTE_AT_ONE_BPS = 8 * NS_PER_S
 
@@ -161,7 +161,10 @@ class PacketFlows(Flows, Stateful):
     def add(self, now_ns: int, flow: Flow) -> None:
         connection = self._get_connection(flow.sender, flow.item.destination)
         if not connection.in_flight and connection.sent:
-            connection.congestion.restart(now_ns - connection.active_ns)
+            pause_ns = now_ns - connection.active_ns
+            connection.congestion.skip_pause(pause_ns)
+            if self._model.settings.tcp_slow_start_after_idle:
+                connection.congestion.restart(pause_ns)
             connection.peak = 0
         size = int(flow.remaining) // 8
         parcel = Parcel(flow, size, size)
@@ -251,7 +254,7 @@ class PacketFlows(Flows, Stateful):
 
     def _cut_burst(self, connection: Connection, allowed: int) -> Burst:
         """Return the next burst, with at most ``allowed`` packets. Lost packets come before new ones."""
-        packet_ns = FRAME_BYTES * max(self._up[connection.sender], self._down[connection.receiver])
+        packet_ns = FRAME_BYTES * max(self._get_sending_ns(connection), self._down[connection.receiver])
         if allowed > MIN_BURST_PACKETS and allowed * packet_ns > BURST_NS:
             allowed = max(MIN_BURST_PACKETS, int(BURST_NS / packet_ns))
         lost = connection.to_resend[0] if connection.to_resend else None
@@ -271,6 +274,10 @@ class PacketFlows(Flows, Stateful):
         if not lost.size:
             connection.to_resend.popleft()
         return Burst(parcel, size, packets, False, is_lost)
+
+    def _get_sending_ns(self, connection: Connection) -> float:
+        """Return the nanoseconds per byte that the uplink and the bandwidth between the two nodes allow."""
+        return max(self._up[connection.sender], _get_pair_ns(self._model, connection))
 
     def _count_survivors(self, connection: Connection, packets: int) -> int:
         """Return how many of the next ``packets`` precede a random loss. A lost packet travels alone."""
@@ -374,7 +381,7 @@ class PacketFlows(Flows, Stateful):
                 self._set_timer(now_ns, connection)
         else:
             # An idle downlink forwards the bits as they come, as in the network without queues.
-            first_ns = now_ns - burst.size * self._up[connection.sender]
+            first_ns = now_ns - burst.size * self._get_sending_ns(connection)
             end_ns = max(max(free_ns, first_ns) + burst.size * self._down[downlink], now_ns)
             self._down_free_ns[downlink] = burst.link_ns = end_ns
             connection.expected += 1

@@ -38,9 +38,11 @@ RULES = (
     Rule("network", "contention", "the nodes' download bandwidth is unlimited",
          lambda job: _has_plain_links(job) and np.isinf(job.world.network.downlink_bps).all()
          and job.world.network.settings.queue_ms is None),
-    Rule("network", "loss tcp_window_bytes sharing_tolerance queue_ms",
+    Rule("network", "loss tcp_window_bytes tcp_slow_start_after_idle sharing_tolerance queue_ms",
          "transfers take no time on the ideal network",
          lambda job: job.arm.network.name == "ideal" and not _limits_speed(job)),
+    Rule("network", "tcp_slow_start_after_idle", "TCP emulation is off",
+         lambda job: not job.world.network.settings.tcp),
     Rule("network", "concurrency incoming abort_on_flush", "transfers take no time on the ideal network",
          lambda job: job.arm.network.name == "ideal" and not _has_delays(job)),
     Rule("network", "abort_on_flush", "a synchronous algorithm never flushes its send queue",

@@ -161,6 +161,8 @@ def _describe_emulation(run: Run, arm: str) -> dict[str, str]:
     window = (
         f", window of {effective['tcp_window_bytes']:,.0f} bytes" if effective.get("tcp_window_bytes") else ""
     )
+    restarts = effective.get("tcp_slow_start_after_idle", True)
+    slow_start = "slow start after an idle period" if restarts else "slow start only for new connections"
     tolerance = effective.get("sharing_tolerance")
     pair_mbps = [bps / 1e6 for bps in effective.get("pair_bps", ())]
     sharing = _CONTENTION.get("both, tcp" if tcp and contention == "both" else contention, DASH)
@@ -175,7 +177,7 @@ def _describe_emulation(run: Run, arm: str) -> dict[str, str]:
         "contention": sharing,
         "concurrency": _CONCURRENCY.get(concurrency, f"{concurrency} per sender")
         + ("" if effective.get("incoming", "all") == "all" else f", {effective['incoming']} per receiver"),
-        "TCP": f"headers, acknowledgments, slow start after an idle period{window}" if tcp else DASH,
+        "TCP": f"headers, acknowledgments, {slow_start}{window}" if tcp else DASH,
         "bandwidth sharing": f"approximate (tolerance {100 * tolerance:g} %)" if tolerance else DASH,
         "queue flush": flush[abort_on_flush] if isinstance(abort_on_flush, bool) else DASH,
         "latency": DASH if contention == "real" else _format_latency(effective),

@@ -340,7 +340,8 @@ def test_a_wait_that_ends_offline_does_not_depend_on_the_limit(
 
 MAY_CHANGE_NOTHING = {
     "acts only when a bound is reached": "run.max_rounds run.time_limit_s algorithm.request_timeout_s "
-    "algorithm.deadline_s algorithm.limit network.min_mbps network.tcp_window_bytes",
+    "algorithm.deadline_s algorithm.limit network.min_mbps network.tcp_window_bytes "
+    "network.tcp_slow_start_after_idle",
     "acts only if messages queue up or overlap": "algorithm.flush algorithm.queue network.abort_on_flush "
     "network.concurrency network.contention network.incoming network.sharing_tolerance network.queue_ms",
     "may choose the same nodes": "network.which compute.slow_which algorithm.roles topology.roles",

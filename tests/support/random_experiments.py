@@ -52,7 +52,8 @@ _TABLES: dict[str, dict[str, list[Any]]] = {
         "latency_ms": [20.0, 250.0], "loss": [0.1], "message_loss": [0.3], "min_mbps": [0.03],
         "mode": ["node_cap"], "overhead_bytes": [100], "overhead_ms": [60.0], "sd_mbps": [0.0],
         "sharing_tolerance": [0.05], "straggler_factor": [2.0, 3.0], "stragglers": [1, 2], "tcp": [True],
-        "queue_ms": [50.0], "tcp_window_bytes": [4096], "which": ["first"],
+        "queue_ms": [50.0], "tcp_window_bytes": [4096], "tcp_slow_start_after_idle": [False],
+        "which": ["first"],
     },
     "mobility.": {
         "area_m": [[50.0, 50.0]], "pause_s": [1.0], "range_m": [40.0], "speed_mps": [[10.0, 30.0]],

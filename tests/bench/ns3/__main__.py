@@ -6,6 +6,8 @@
 
 The output has a line for each job and figure (see ``jobs.measure_job``). With ``--random``, it also has the
 results of the two network models without queues. The errors are printed at the end.
+
+In ns-3, an idle connection keeps its window, so the emulated jobs turn off ``tcp_slow_start_after_idle``.
 """
 
 import argparse
@@ -53,7 +55,8 @@ def main():
     if options.experiment is None:
         jobs = list_random_jobs(options.random)
     else:
-        study = load_study_file(options.experiment, options.set, options.seeds)
+        overrides = ["network.tcp_slow_start_after_idle=false", *options.set]
+        study = load_study_file(options.experiment, overrides, options.seeds)
         target = study.experiment.target
         jobs = (({"arm": job.arm.name, "seed": job.seed}, {"queues": job}) for job in study.jobs)
     writer = csv.writer(sys.stdout, lineterminator="\n")

@@ -58,7 +58,7 @@ def make_job(setting, name, model="queues"):
     network = {key: setting[key] for key in ("fast_mbps", "stragglers", "straggler_factor", "concurrency")}
     network |= {"latency_ms": setting["round_trip_ms"] / 4, "sd_mbps": 0.0}
     if model != "default":
-        network |= {"tcp": True, "contention": "both"}
+        network |= {"tcp": True, "contention": "both", "tcp_slow_start_after_idle": False}
     if model == "queues":
         network["queue_ms"] = setting["queue_ms"]
     algorithm = ALGORITHMS[name]

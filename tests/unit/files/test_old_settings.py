@@ -47,7 +47,9 @@ def component(name, **settings):
         (
             {"network": component("star", **LINKS)},
             "network.settings",
-            LINKS | {"tcp": False, "tcp_window_bytes": None, "sharing_tolerance": None, "queue_ms": None},
+            LINKS
+            | {"tcp": False, "tcp_window_bytes": None, "sharing_tolerance": None, "queue_ms": None}
+            | {"tcp_slow_start_after_idle": True},
         ),
         ({"network": component("ideal")}, "network.settings", {}),
         ({"network": component("star", fast_mbps=9.0)}, "network.settings.min_mbps", None),

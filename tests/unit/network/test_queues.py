@@ -77,6 +77,23 @@ def test_the_bandwidth_between_two_nodes_limits_their_connection():
     assert find_arrivals_ms(model, Put(0, 0, messages_to(1, nbytes=8 * PAYLOAD))) == pytest.approx([16 + 5])
 
 
+def test_a_link_between_two_nodes_is_as_fast_as_the_same_link_in_a_star():
+    """Slow start sends 10 packets per round trip at first, which already fill the link."""
+    put = Put(0, 0, messages_to(1, nbytes=250 * PAYLOAD))
+    pair = make_network([np.inf] * 2, [np.inf] * 2, pair_bps=np.array(PACKET_PER_MS / 2))
+    assert find_arrivals_ms(pair, put) == pytest.approx([500 + 5])
+    assert find_arrivals_ms(make_network([0.5] * 2, [0.5] * 2), put) == pytest.approx([500 + 5])
+
+
+@pytest.mark.parametrize("queue_ms", [50.0, None])
+@pytest.mark.parametrize(("restarts", "round_trips"), [(True, 2), (False, 0)])
+def test_an_idle_connection_restarts_slowly_unless_that_is_turned_off(queue_ms, restarts, round_trips):
+    """The first 70 packets take three windows of 10, 20 and 40 packets, and leave a window of 80."""
+    model = make_network([1e6] * 2, [1e6] * 2, queue_ms=queue_ms, tcp_slow_start_after_idle=restarts)
+    puts = [Put(at_ms * MS, 0, messages_to(1, nbytes=70 * PAYLOAD)) for at_ms in (0, 10_000)]
+    assert find_arrivals_ms(model, *puts) == pytest.approx([25, 10_005 + 10 * round_trips], abs=0.01)
+
+
 def test_a_packet_that_finds_a_full_queue_is_sent_again_after_a_timeout():
     """Node 1's packet would wait for 10 ms. The timeout is one round trip plus 200 ms."""
     model = make_network([np.inf] * 3, [1, 1, 0.1], queue_ms=5.0)
