@@ -68,7 +68,7 @@ class Prediction:
             message counts and one row of bytes. If the server is evaluated, ``server_rounds`` has shape (1,).
         rates_bps: the upload bandwidth of each node, shape (n,).
         staleness: the mean age of the aggregated messages in rounds, or None if none was aggregated.
-        consensus: the consensus distance at the last evaluation, divided by its value at the first.
+        consensus: the consensus distance at the time ``consensus_s``, divided by its initial value.
         emulated_rounds: the smallest and largest number of rounds that were emulated for any node.
         is_complete: whether the whole job was emulated, so that nothing is extrapolated.
         training_calls: which of the training methods of ``Node``, such as ``gradient``, the algorithm used.
@@ -85,6 +85,7 @@ class Prediction:
     is_complete: bool = True
     training_calls: frozenset[str] = frozenset()
     last_round_steps: float = 0.0
+    consensus_s: float = 0.0
 
     @property
     def rounds(self) -> tuple[int, int]:
@@ -143,10 +144,13 @@ def emulate_job(
     display: Progress,
     interruption: Interruption,
     build: Callable[..., Participant] = build_participant,
+    *,
+    consensus_until_s: float = math.inf,
 ) -> Prediction:
     """Emulate a job that has training turned off, and return its duration and traffic.
 
-    ``build`` creates each node.
+    ``build`` creates each node. The consensus distance is that of the last evaluation up to
+    ``consensus_until_s``.
 
     Raises:
         Interrupted: the user interrupted the emulation.
@@ -176,6 +180,7 @@ def emulate_job(
     ages = [event["staleness"] for node in rounds for event in node if event["staleness"] is not None]
     metrics: list[dict[str, Any]] = logs[folder.metrics].events
     evaluations = [event for event in metrics if event["event"] == "evaluation"]
+    evaluations = [event for event in evaluations if event["time_s"] <= consensus_until_s]
     distances = [] if job.world.evaluates_server else [event["consensus"] for event in evaluations]
     rates = [math.inf if uplink["rate_bps"] is None else uplink["rate_bps"] for uplink in uplinks]
     return Prediction(
@@ -185,6 +190,7 @@ def emulate_job(
         rates_bps=np.array(rates),
         staleness=fmean(ages) if ages else None,
         consensus=math.nan if not distances or distances[-1] is None else distances[-1] / distances[0],
+        consensus_s=evaluations[-1]["time_s"] if evaluations else 0.0,
         emulated_rounds=(min(map(len, rounds)), max(map(len, rounds))),
         training_calls=frozenset(
             name for each in inline_job.participants for name in each.node.training_calls

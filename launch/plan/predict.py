@@ -52,9 +52,28 @@ def predict(jobs: Sequence[JobSpec], rounds: int, display: Progress) -> list[Pre
                 display.job_started(*job_id, n, rounds, metric, excluded_nodes=range(n))
                 predictions.append(_predict_job(job, rounds, display, interruption))
                 display.job_ended(*job_id, "done", "")
+            return _align_consensus(predictions, interruption)
     finally:
         display.close()
-    return predictions
+
+
+def _align_consensus(predictions: Sequence[Prediction], interruption: Interruption) -> list[Prediction]:
+    """Return ``predictions`` with their consensus distances at the latest time that all have emulated."""
+    times_s = {each.consensus_s for each in predictions if not math.isnan(each.consensus)}
+    common_s = min(times_s, default=0.0)
+
+    def measure_again(prediction: Prediction) -> Prediction:
+        job = prediction.job
+        is_aligned = prediction.consensus_s == common_s and not job.arm.run.merge_at_end
+        if len(times_s) < 2 or is_aligned or math.isnan(prediction.consensus):
+            return prediction
+        # A synchronous job finishes its round after the limit, so its last evaluation may come too late.
+        limit_s = min(common_s, job.arm.run.time_limit_s or math.inf)
+        shortened = job.with_run_settings(time_limit_s=limit_s, test_every_s=common_s, merge_at_end=False)
+        early = emulate_job(shortened, Progress(), interruption, consensus_until_s=common_s)
+        return replace(prediction, consensus=early.consensus, consensus_s=common_s)
+
+    return [*map(measure_again, predictions)]
 
 
 def _predict_job(job: JobSpec, rounds: int, display: Progress, interruption: Interruption) -> Prediction:
@@ -154,10 +173,9 @@ def prediction_tables(predictions: Sequence[Prediction]) -> list[tuple[str, Sequ
 
 def prediction_notes(predictions: Sequence[Prediction]) -> str:
     """Return the text that explains how the predictions were made and how far they hold."""
-    text = (
-        "Nothing was trained. The consensus distance was measured on random vectors after the emulated "
-        "rounds."
-    )
+    text = "Nothing was trained."
+    if times_s := [each.consensus_s for each in predictions if not math.isnan(each.consensus)]:
+        text += f" The consensus distance was measured on random vectors, at {times_s[0]:.4g} s in every arm."
     if any(prediction.job.arm.algorithm.name in ("topk", "choco", "jwins") for prediction in predictions):
         text += "\ntopk, choco and jwins skip unchanged values, so their predicted traffic is an upper bound."
     if all(prediction.is_complete for prediction in predictions):

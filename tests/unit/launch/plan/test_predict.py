@@ -315,3 +315,21 @@ def test_tables_show_totals_and_rates_per_round() -> None:
     assert dict(zip(rates_header, rate, strict=True))["enqueued"] == "2.44 kB in 12"
     assert rate[5].startswith("fast ")
     assert not any(math.isnan(amount.bytes) for amount in predictions[0].outcomes.values())
+
+
+@pytest.mark.slow
+def test_all_arms_show_their_consensus_distance_at_the_same_time(tmp_path: Path) -> None:
+    """The synchronous arm finishes within the emulated rounds, long after the asynchronous arm's prefix."""
+    limits = {"max_rounds": None, "time_limit_s": 0.02, "test_every_s": 0.001}
+    arms = [
+        make_network_arm(name, **SLOW).model_copy(update={"name": name}) for name in ("divshare", "epidemic")
+    ]
+    arms = [each.model_copy(update={"run": each.run.model_copy(update=limits)}) for each in arms]
+    jobs = untrained_jobs(Experiment(name="test", seeds=(1,), arms=tuple(arms)))
+    predictions = predict(jobs, 10, RecordingDisplay())
+    assert "at 0.004 s in every arm" in module.prediction_notes(predictions)
+    for job, prediction in zip(jobs, predictions, strict=True):
+        run(job.arm, tmp_path / job.arm.name)
+        logged = events(tmp_path / job.arm.name / "metrics.jsonl")
+        distances = {line["time_s"]: line["consensus"] for line in logged if line["event"] == "evaluation"}
+        assert prediction.consensus == pytest.approx(distances[0.004] / distances[0.0])
