@@ -7,7 +7,7 @@
 #                         [--cores N] [--memory SIZE]
 #   launch/run_cluster.sh --resume RUN [--hosts FILE | --slurm | --ray ADDRESS] [--send-data] [--strict] [--detach]
 #
-# EXPERIMENT is a file, or the name of a file in launch/experiments/. Without it, the default comparison runs.
+# EXPERIMENT is a file, or the name of a file in launch/experiments/. Without it, the experiment quickstart runs.
 # --hosts runs the experiment over ssh on the machines in FILE, which is a list of names or a TOML file. The code
 # and missing packages are copied to the hosts. A host needs the launcher's Python version, or access to a package
 # index. Built-in datasets are copied too, and --send-data copies the whole data folder.

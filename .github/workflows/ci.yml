@@ -93,7 +93,7 @@ jobs:
             constraints.txt
             setup.cfg
       # The runner has more tools than a new Mac. Keep only Python and the commands that macOS ships.
-      - name: Install, and run the default experiment
+      - name: Install, and run quickstart
         run: PYTHON=$(command -v "$PYTHON") PATH=/usr/bin:/bin:/usr/sbin:/sbin launch/run_cluster.sh
       - run: tests/run.sh
       - name: Run, interrupt, resume and report
@@ -118,7 +118,7 @@ jobs:
             constraints.txt
             setup.cfg
       - run: python -m pip install --constraint constraints.txt . hypothesis pytest pytest-timeout setuptools
-      - name: Run the default experiment with the installed copy
+      - name: Run quickstart with the installed copy
         working-directory: ${{ runner.temp }}
         run: decentral run
       # tests/support/systems.py lists the tests that run on Windows.

@@ -6,20 +6,26 @@ import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from inspect import Signature, signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias
 
 import typer
 
+from decentral.errors import ConfigError
 from decentral.installed import RUNS
+from decentral.launch.cli.output import echo
+from decentral.notes import Note
 
 if TYPE_CHECKING:
     from decentral.launch.hosts.hosts import Hosts
     from decentral.launch.plan.study import Study
 
 DEFAULT_EXPERIMENT = Path("default")
-"""The built-in experiment that runs if the user names none."""
+"""The built-in experiment that ``decentral.run`` runs if the user names none."""
+QUICKSTART = "quickstart"
+"""The built-in experiment that the commands use if the user names none."""
 
 Scale: TypeAlias = Literal["full", "small"]
 ExecutorName: TypeAlias = Literal["processes", "inline"]
@@ -72,8 +78,10 @@ def _check_memory(text: str | None) -> str | None:
 
 def _declare_run_options(
     *,
-    experiment: Path = typer.Argument(
-        DEFAULT_EXPERIMENT, help="A TOML file, or the name of a built-in experiment (see decentral list)."
+    experiment: Path | None = typer.Argument(
+        None,
+        show_default=QUICKSTART,
+        help="A TOML file, or the name of a built-in experiment (see decentral list).",
     ),
     overrides: list[str] | None = typer.Option(
         None,
@@ -266,14 +274,15 @@ def load_study(params: Mapping[str, Any], max_jobs: int | None = None) -> Study:
     if not all(seed_text.strip().isdecimal() and len(seed_text) <= MAX_DIGITS for seed_text in seed_texts):
         message = f"{params['seeds']!r:.80} is not a list of seeds; write for example 1,2,3"
         raise typer.BadParameter(message, param_hint="--seeds")
-    study = load_study_file(
-        Path(params["experiment"]),
-        params["overrides"] or (),
-        tuple(map(int, seed_texts)) or None,
+    load = partial(
+        load_study_file,
+        overrides=params["overrides"] or (),
+        seeds=tuple(map(int, seed_texts)) or None,
         small=params.get("scale") == "small",
         trained=not params.get("predict"),
         max_jobs=max_jobs,
     )
+    study = _load_quickstart(load) if params["experiment"] is None else load(Path(params["experiment"]))
     if params.get("arms"):
         study = study.select_arms(params["arms"])
     if (part := params.get("part")) is None:
@@ -296,6 +305,26 @@ def load_study(params: Mapping[str, Any], max_jobs: int | None = None) -> Study:
     else:
         return study.select_part(number, count)
     raise typer.BadParameter(message, param_hint="--part")
+
+
+def _load_quickstart(load: Callable[..., Study]) -> Study:
+    """Return ``quickstart``, or ``default`` if only that experiment accepts the options in ``load``."""
+    from decentral.launch.experiment.document import built_in_experiments
+
+    source = built_in_experiments()[QUICKSTART].read_text(encoding="utf-8")
+    try:
+        return load(Path(QUICKSTART), source=source)
+    except ConfigError as error:
+        try:
+            study = load(DEFAULT_EXPERIMENT)
+        except ConfigError:
+            raise error from None
+        note = (
+            f"using the experiment {DEFAULT_EXPERIMENT}, which has no queues, because the options do not "
+            f"suit {QUICKSTART} ({error.problems[0]})"
+        )
+        echo(Note(note), err=True)
+        return study
 
 
 def load_chosen_hosts(context: typer.Context) -> Hosts | None:

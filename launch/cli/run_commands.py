@@ -71,7 +71,8 @@ def run(*, context: typer.Context, **options: Any) -> None:
     else:
         from decentral.launch.session import run_experiment
 
-        launch(context.params, partial(run_experiment, study), hosts, options["experiment"].parent)
+        experiment_folder = (options["experiment"] or Path()).parent
+        launch(context.params, partial(run_experiment, study), hosts, experiment_folder)
 
 
 @ignore_output_errors()

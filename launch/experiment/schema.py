@@ -1019,7 +1019,7 @@ class Header(Settings):
 
     name: Annotated[str, AfterValidator(check_name), Field(examples=["mosaic-vs-el"])]
     description: str = ""
-    like: Annotated[str | None, Field(examples=["default"])] = None
+    like: Annotated[str | None, Field(examples=["quickstart"])] = None
     seeds: SeedList = (1,)
     target: Annotated[float, Field(examples=[0.6])] | None = None
     sweep: Annotated[dict[str, Any], AfterValidator(check_sweep)] = {}

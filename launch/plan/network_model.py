@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from math import ceil
+from math import ceil, inf
 
 import numpy as np
 
-from decentral.errors import format_problem
+from decentral.errors import DataError, RunFailed, format_problem
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.traffic import has_irregular_traffic
 from decentral.launch.hosts.requirements import format_bytes
-from decentral.launch.plan.durations import estimate_rounds
+from decentral.launch.plan.durations import estimate_rounds, sample_links
 from decentral.launch.plan.traffic import estimate_traffic
 from decentral.network import tcp
 from decentral.network.packets import BURST_NS, MIN_BURST_PACKETS
@@ -20,6 +20,9 @@ _SMALL_MESSAGE_BYTES = 10 * tcp.PAYLOAD_BYTES
 """A message up to this size fits into TCP's initial window, so it leaves however slow its receiver is."""
 _BURST_CPU_S = 2e-5
 """The CPU time for a burst of packets, measured on a 2 GHz Xeon."""
+_FLOW_CPU_S = 7e-5
+_SHARING_CPU_S = 4e-8
+"""The CPU time for a message without queues, and the extra time for each transfer that runs beside it."""
 _EXPENSIVE_S = 60.0
 
 
@@ -61,20 +64,55 @@ def _list_known_faults(job: JobSpec) -> list[str]:
 
 
 def _describe_cost(job: JobSpec) -> list[str]:
-    """Return a note if emulating the packets of large messages takes long."""
-    network = job.world.network
+    """Return a note if a network without queues would save most of the job's CPU time."""
     size = _count_message_bytes(job)
-    path_bps = min(np.median(network.uplink_bps), np.median(network.downlink_bps))
-    burst_bytes = max(MIN_BURST_PACKETS * tcp.PAYLOAD_BYTES, path_bps * BURST_NS / 8e9)
-    model_s = job.world.outline.model_bytes / burst_bytes * _BURST_CPU_S
-    traffic = None if has_irregular_traffic(job.arm) else estimate_traffic(job)
-    models = 1.0 if traffic is None else traffic.models
-    total_s = model_s * models * job.arm.nodes * max(1, estimate_rounds(job))
-    if size <= _SMALL_MESSAGE_BYTES or total_s < _EXPENSIVE_S:
+    if size <= _SMALL_MESSAGE_BYTES:
+        return []
+    packets_s, flows_s = _estimate_network_cpu_s(job, size)
+    if packets_s < max(_EXPENSIVE_S, 2 * flows_s):
+        return []
+    training_s = _estimate_training_cpu_s(job)
+    if packets_s + training_s < 2 * (flows_s + training_s):
         return []
     problem = (
         f"emulating the packets of messages of {format_bytes(size)} takes up to about "
-        f"{total_s / 60:.0f} minutes of one core per job"
+        f"{packets_s / 60:.0f} minutes of one core per job"
     )
     advice = 'for large messages, tcp = true with contention = "both" is much faster and about as accurate'
-    return [format_problem("network.queue_ms", network.settings.queue_ms, problem, advice)]
+    return [format_problem("network.queue_ms", job.world.network.settings.queue_ms, problem, advice)]
+
+
+def _estimate_network_cpu_s(job: JobSpec, message_bytes: int) -> tuple[float, float]:
+    """Return the CPU seconds for the job's messages as packets in queues, and as TCP flows."""
+    network = job.world.network
+    nodes = job.arm.nodes
+    traffic = None if has_irregular_traffic(job.arm) else estimate_traffic(job)
+    per_round = job.arm.fragments.count if traffic is None else traffic.messages
+    messages = per_round * nodes * max(1, estimate_rounds(job))
+    if (limit_s := job.arm.run.time_limit_s) is not None:
+        messages = min(messages, network.uplink_bps.sum() * limit_s / (8 * message_bytes))
+    path_bps = np.median(sample_links(job)[0])
+    burst_bytes = max(MIN_BURST_PACKETS * tcp.PAYLOAD_BYTES, path_bps * BURST_NS / 8e9)
+    concurrency = network.settings.concurrency
+    transfers = nodes * min(per_round, nodes - 1 if concurrency == "all" else concurrency)
+    packets_s = messages * message_bytes / burst_bytes * _BURST_CPU_S
+    return packets_s, messages * (_FLOW_CPU_S + transfers * _SHARING_CPU_S)
+
+
+def _estimate_training_cpu_s(job: JobSpec) -> float:
+    """Return the CPU seconds for the job's training, from a few timed steps. A GPU needs no CPU time."""
+    from decentral.launch.plan.spread_choice import can_be_timed
+    from decentral.launch.trainers.local import load_task
+    from decentral.launch.trainers.sample_time import measure_sample_s
+
+    if not can_be_timed(job):
+        return 0.0
+    training = job.training
+    try:
+        loaded = load_task(training, {})
+        sample_s = measure_sample_s(training, loaded)
+    except (DataError, RunFailed):  # The run reports these errors itself.
+        return inf
+    node_samples = ceil(loaded.examples.count / training.nodes)
+    round_samples = training.local_steps_for(node_samples) * min(training.sgd.batch, node_samples)
+    return sample_s * round_samples * training.nodes * max(1, estimate_rounds(job))

@@ -4,6 +4,7 @@ import csv
 from collections import defaultdict
 from contextlib import closing
 from itertools import permutations
+from pathlib import Path
 from statistics import fmean, geometric_mean, median
 
 import pytest
@@ -11,8 +12,10 @@ import pytest
 from decentral.errors import ConfigError
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.hosts.remote import LocalStarter
+from decentral.launch.plan.network_model import describe_network_model
 from decentral.launch.plan.study import load_study_file
 from decentral.launch.run_folder.folder import JobFolder
+from decentral.launch.trainers import sample_time
 from tests.bench.ns3.jobs import measure_job
 from tests.bench.ns3.settings import draw_settings, make_job
 from tests.support.asynchronous_arms import (
@@ -140,10 +143,28 @@ def test_large_messages_get_a_note_only_if_their_packets_are_expensive(tmp_path)
     assert "minutes of one core per job" in note
 
 
+@pytest.mark.parametrize(("sample_s", "count"), [(1e-6, 1), (1e-2, 0)])
+def test_no_note_advises_dropping_queues_if_the_training_costs_more(sample_s, count, tmp_path, monkeypatch):
+    """The packets of a round cost 0.7 ms per node, and its 8 samples cost 0.008 or 80 ms."""
+    monkeypatch.setattr(sample_time, "measure_sample_s", lambda *_: sample_s)
+    (job,) = load(tmp_path, EL, DEFAULT_LINKS, QUEUES, "run.max_rounds=100000 train.mode=sgd").jobs
+    assert len(describe_network_model(job)) == count
+
+
+def test_no_note_advises_dropping_queues_if_flows_are_not_faster(tmp_path):
+    """With 60 nodes that send in parallel, sharing the bandwidth costs as much as the packets."""
+    overrides = "nodes=60 run.max_rounds=100000 network.concurrency=all algorithm.recipients=6"
+    (tmp_path / "large.toml").write_text(
+        UNTRAINED.replace('"digits"', '{ name = "quadratic", d = 90000 }') + DIVSHARE
+    )
+    (job,) = load_study_file(tmp_path / "large.toml", [QUEUES, *overrides.split()]).jobs
+    assert describe_network_model(job) == []
+
+
 def test_the_key_turns_on_tcp_and_download_limits(tmp_path):
     settings = load(tmp_path, EL, DEFAULT_LINKS, QUEUES).jobs[0].world.network.settings
     assert (settings.tcp, settings.contention) == (True, "both")
-    with pytest.raises(ConfigError, match=r"network\.tcp = false: a network with queue_ms"):
+    with pytest.raises(ConfigError, match=r"network\.tcp = false: a network with queue_ms.*set it to true"):
         load(tmp_path, EL, DEFAULT_LINKS, QUEUES, "network.tcp=false")
 
 
@@ -199,14 +220,42 @@ def test_the_stored_comparison_with_ns3_has_the_current_results(number):
         assert {figure: found[figure] for figure in figures} == pytest.approx(figures, rel=1e-3)
 
 
-def test_trained_algorithms_have_the_same_order_as_on_ns3():
+@pytest.mark.parametrize(("file", "arms"), [("ns3-trained.csv", 4 * 5), ("ns3-quickstart.csv", 6)])
+def test_trained_algorithms_have_the_same_order_as_on_ns3(file, arms):
     times = defaultdict(lambda: defaultdict(list))
-    for row in read_stored("ns3-trained.csv"):
+    for row in read_stored(file):
         if row["figure"] == "to_target_s":
-            algorithm, _, scenario = row["arm"].partition(" ")
+            algorithm, _, scenario = row["arm"].partition(" slow_factor=")
             times[scenario][algorithm].append((float(row["ns3"]), float(row["queues"])))
-    assert [len(seeds) for each in times.values() for seeds in each.values()] == [3] * 4 * 5
+    assert [len(seeds) for each in times.values() for seeds in each.values()] == [3] * arms
     for by_algorithm in times.values():
         means = [[*map(geometric_mean, zip(*seeds, strict=True))] for seeds in by_algorithm.values()]
         for (first_ns3, first), (second_ns3, second) in permutations(means, 2):
             assert first < second or second_ns3 <= 1.2 * first_ns3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", mark_exhaustive(range(1, 11), except_for=[10]))
+def test_every_arm_of_quickstart_reaches_the_target(seed):
+    """Seed 10 is the hardest, and SWIFT is the slowest arm there."""
+    study = load_study_file(Path("quickstart"), ["run.stop_at_target=true"], [seed])
+    for job in study.jobs:
+        assert measure_job(job, on_ns3=False, target=0.7)["to_target_s"] is not None, job.arm.name
+
+
+def test_with_long_round_trips_the_window_of_an_idle_connection_decides_the_match_with_ns3():
+    """ns-3 delivers 20.9 messages per second, with a mean age of 0.15 s."""
+    source = """
+    name = "long-round-trips"
+    nodes = 8
+    algorithm = { name = "adpsgd", exchanges = 4 }
+    data = { name = "quadratic", d = 90000 }
+    train = { mode = "none", local_steps = 4, lr = 0.05, batch = 8 }
+    network = { name = "star", fast_mbps = 100.0, latency_ms = 25.0, concurrency = "all", queue_ms = 50 }
+    run = { max_rounds = 30, test_after = 1000 }
+    """
+    (job,) = load_study_file(
+        Path("long"), ["network.tcp_slow_start_after_idle=false"], [1], source=source
+    ).jobs
+    figures = measure_job(job, on_ns3=False)
+    assert (figures["deliveries"], figures["age_s"]) == pytest.approx((20.9, 0.15), rel=0.1)

@@ -22,12 +22,6 @@ NOTEBOOK = "docs/tutorial.ipynb"
 STARTER_STUDY = "launch/templates/experiment.toml.txt"
 GUIDES = sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("docs/guides/*.md"))
 SOURCES = ["README.md", "docs/get-started.md", "docs/tutorial.md", NOTEBOOK, STARTER_STUDY, *GUIDES]
-WITHOUT_QUEUES = {
-    # The guide shows examples/dfedsam/experiment.toml, whose results are in examples/README.md.
-    # Training takes most of each round, and the ranking is the same with queues.
-    ("docs/guides/own-algorithm.md", "dfedsam"),
-}
-"""The source and name of each comparison that may leave out ``queue_ms``."""
 NETWORK_STATEMENT = re.compile(
     r"ideal network|network is ideal|queues\]\(validation\.md\)|emulated network|network models"
 )
@@ -83,7 +77,7 @@ def test_comparisons_on_limited_links_use_queues() -> None:
         for experiment in experiments[source]
         if lacks_queues(experiment)
     }
-    assert found == WITHOUT_QUEUES, "set network.queue_ms = 50 in the example, or update WITHOUT_QUEUES"
+    assert not found, "set network.queue_ms = 50 in the example"
 
 
 @pytest.mark.parametrize("page", sorted(path.name for path in ROOT.glob("docs/results/*.md")))

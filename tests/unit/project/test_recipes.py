@@ -254,3 +254,22 @@ def test_both_ad_psgd_variants_are_included() -> None:
 def test_mosaic_uses_independent_initial_models(name: str) -> None:
     """The initial models are independent, as in section 2.1."""
     assert {arm.run.init for arm in read_experiment(Path(name)).arms} == {"independent"}
+
+
+SWEEPS_THE_NETWORK_MODEL = {
+    "network_sensitivity",
+    "winner_map",
+    "divshare/receivers",
+    "divshare/authors_network_digits",
+}
+
+
+@pytest.mark.parametrize("name", sorted(built_in_experiments().keys() - SWEEPS_THE_NETWORK_MODEL))
+def test_a_recipe_and_a_file_like_it_accept_queues(name: str) -> None:
+    if read_experiment(Path(name)).arms[0].network.name == "ideal":
+        return  # Nothing waits in a queue.
+    for source in (None, f'like = "{name}"'):
+        draft = read_experiment(Path(name), ["network.queue_ms=50"], source=source)
+        for arm in draft.arms:
+            network = registry.validate_settings("network", arm.network)
+            assert (network.tcp, network.contention) == (True, "both")

@@ -1,0 +1,51 @@
+"""The experiment that the commands use if the user names none."""
+
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from decentral.launch.cli import app
+from decentral.launch.cli.options import load_study
+from decentral.launch.plan.study import load_study_file
+
+
+def load(*overrides):
+    return load_study({"experiment": None, "overrides": overrides, "seeds": "1"})
+
+
+def list_queues_ms(study):
+    return {job.world.network.settings.queue_ms for job in study.jobs}
+
+
+def test_it_has_queues_and_keeps_the_names_of_the_experiment_default(capsys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("quickstart").mkdir()  # `decentral new quickstart` creates such a folder.
+    study = load()
+    default = load_study_file(Path("default"), (), [1])
+    assert list_queues_ms(study) == {50}
+    assert list_queues_ms(default) == {None}
+    assert study.experiment.name == default.experiment.name
+    assert [job.arm.name for job in study.jobs] == [job.arm.name for job in default.jobs]
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    "override",
+    ["network.tcp=false", "network.contention=uplink", "run.legacy_sending=true", "network.concurrency=1"],
+)
+def test_an_option_that_contradicts_queues_selects_default_and_says_so(override, capsys):
+    contradicts = override != "network.concurrency=1"
+    assert list_queues_ms(load(override)) == {None if contradicts else 50}
+    assert ("using the experiment default" in capsys.readouterr().err) == contradicts
+
+
+@pytest.mark.parametrize(
+    ("arguments", "problem"),
+    [(["--set", "train.lr=-1"], "train.lr"), (["quickstart", "--set", "network.tcp=false"], "network.tcp")],
+)
+def test_other_errors_are_still_refused(arguments, problem):
+    result = CliRunner().invoke(app, ["validate", *arguments])
+    assert result.exit_code == 2
+    assert problem in result.output
+    assert "using the experiment default" not in result.output
