@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -14,7 +13,7 @@ from typer.testing import CliRunner
 from decentral.errors import ConfigError, DataError
 from decentral.launch.cli import app
 from decentral.launch.experiment import registry
-from decentral.launch.experiment.document import Draft, built_in_experiments, read_experiment
+from decentral.launch.experiment.document import built_in_experiments, read_experiment
 from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.compose import compose_job
 from decentral.results.analysis.sweeps import build_panels, find_sweep_run, list_trials
@@ -22,6 +21,7 @@ from decentral.results.plots.figures import plots
 from decentral.results.reading.read import read_run
 from decentral.results.reading.run_data import Run
 from decentral.results.reporting.sweep_tables import build_sweep_section
+from tests.support.recipes import reduce_recipe
 from tests.support.tiers import mark_exhaustive
 
 FIGURES = {
@@ -61,63 +61,6 @@ FIGURES = {
 """For each experiment, the report figures that correspond to the paper's figure."""
 IN_CI = ("divshare/fig3", "divshare/fig6a_digits")
 ROUNDS = 2
-# The final evaluation uses a whole split, so the large tasks are evaluated on a few held-out samples.
-LARGE_TASK = {"train.local_steps": 2, "train.batch": 2, "evaluate.split": "validation"}
-CIFAR = LARGE_TASK | {"nodes": 10, "data.validation": 0.0002}
-REDUCTIONS: dict[str, dict[str, Any]] = {
-    "cifar10": CIFAR,
-    "cifar100": CIFAR,
-    "shakespeare": LARGE_TASK | {"nodes": 5, "data.validation": 0.001, "data.min_role_characters": 25_000},
-    "movielens": {"nodes": 10},
-    "pretrained_text": {"train.local_steps": 1, "data.test_rows": 2},
-}
-"""The overrides for each expensive task. The other tasks keep their nodes and local steps."""
-
-
-def reduce_recipe(recipe: Draft) -> dict[str, Any]:
-    """Return the overrides that make ``recipe`` cheap, but keep its dataset, its model and all its arms."""
-    first = recipe.arms[0]
-    overrides: dict[str, Any] = {"run.save_models": False, "run.stop_at_target": False}
-    if not any("run.max_rounds" in line for line in recipe.sweep):
-        overrides["run.max_rounds"] = ROUNDS
-    if first.run.test_every_s is None:
-        overrides["run.test_after"] = ROUNDS
-    if first.privacy is not None:
-        overrides["privacy.every"] = ROUNDS
-    if recipe.tune is not None:
-        overrides["tune.seeds"] = recipe.tune.seeds[:1]
-    if first.train.mode == "sgd":
-        overrides |= REDUCTIONS.get(first.data.name, {})
-    if first.data.settings.get("model") == "resnet18":
-        overrides |= {"nodes": 6, "train.local_steps": 1}
-    if recipe.target is not None:  # The figures of the time to the target need a target that is reached.
-        overrides["target"] = 1000.0 if first.data.name == "movielens" else 0.001
-    return overrides | reduce_arms(recipe, overrides.get("nodes"), overrides.get("train.local_steps"))
-
-
-def reduce_arms(recipe: Draft, nodes: int | None, steps: int | None) -> dict[str, Any]:
-    """Return overrides that shorten the sweeps, and fit the arms to fewer ``nodes`` and local ``steps``."""
-    overrides: dict[str, Any] = {}
-
-    def scale_stragglers(count: int) -> int:
-        return count * nodes // recipe.arms[0].nodes if nodes else count
-
-    for arm, sweep, own_lines in zip(recipe.arms, recipe.sweeps, recipe.own_entries, strict=True):
-        prefix = f"arm.{json.dumps(arm.name)}."
-        for line, values in sweep.items():
-            if recipe.tune is not None and line in ("network.fast_mbps", "network.straggler_factor"):
-                overrides[line] = values[-1]  # Tuning in every scenario would take minutes.
-                continue
-            kept = [values[0], values[-1]]
-            if line == "network.stragglers":
-                kept = [scale_stragglers(count) for count in kept]
-            overrides[f"{prefix if line in own_lines else ''}sweep.{json.dumps(line)}"] = kept
-        if "stragglers" in arm.network.settings and "network.stragglers" not in sweep:
-            overrides[f"{prefix}network.stragglers"] = scale_stragglers(arm.network.settings["stragglers"])
-        # AD-PSGD allows at most one exchange per local step.
-        if steps and "exchanges" in arm.algorithm.settings:
-            overrides[f"{prefix}algorithm.exchanges"] = min(steps, arm.algorithm.settings["exchanges"])
-    return overrides
 
 
 def check_training(run: Run) -> None:
@@ -180,7 +123,9 @@ def test_recipe_runs_with_its_own_data_and_model(
     except DataError as error:
         pytest.skip(f"{first.data.name} is not available: {error}")
 
-    overrides = reduce_recipe(recipe)
+    overrides = reduce_recipe(recipe, ROUNDS)
+    if recipe.target is not None:  # The figures of the time to the target need a target that is reached.
+        overrides["target"] = 1000.0 if first.data.name == "movielens" else 0.001
     args = [word for key, value in overrides.items() for word in ("--set", f"{key}={json.dumps(value)}")]
     command = ["run", name, *scale, "--seeds", "1", "--out", "runs", "--executor", "inline", "--no-report"]
     result = CliRunner().invoke(app, [*command, *args])
