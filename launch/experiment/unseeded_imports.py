@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import sys
 from functools import cache
+from importlib import import_module
 from typing import NamedTuple
 
 import numpy as np
@@ -42,6 +43,7 @@ def read_torch_state() -> GeneratorState:
 @cache
 def record_python_state() -> tuple[int, ...]:
     """Return the state that the module ``random`` had at the first call, before the user's imports."""
+    import_module("rich.style")  # Its first import draws a number, which would look like a draw of the user.
     return tuple(random.getstate()[1])
 
 

@@ -184,3 +184,23 @@ def test_an_unseeded_split_gets_a_note_and_is_not_resumed(tmp_path: Path) -> Non
     resumed = call("resume", str(path.parent))
     assert resumed.returncode == ConfigError.exit_code
     assert "the data of identity_task:TASK has changed" in resumed.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("code", "loads"),
+    [("import sklearn.model_selection", 1), ("x[:] = random.sample(x.tolist(), 100)", 2)],
+    ids=["seeded", "unseeded"],
+)
+def test_a_new_inline_run_starts_a_second_python_only_for_unseeded_data(
+    tmp_path: Path, code: str, loads: int
+) -> None:
+    count = "with open('loads', 'a') as file:\n    file.write('.')"
+    shuffled = "train = torch.utils.data.TensorDataset(torch.tensor(x), torch.tensor(y))"
+    (tmp_path / "identity_task.py").write_text(TASK.format(f"{count}\n{code}\n{shuffled}"))
+    (tmp_path / "e.toml").write_text(EXPERIMENT)
+    options = ["--executor", "inline", "--no-report", "--out", "out"]
+    command = [sys.executable, "-m", "decentral", "run", "e.toml", *options]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert (tmp_path / "loads").read_text() == "." * loads
+    assert ("the data differs each time" in done.stderr) == (loads == 2)
