@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import zlib
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -12,7 +11,6 @@ from io import BytesIO
 from itertools import count
 from numbers import Number
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -24,6 +22,7 @@ from decentral.seeding import Seeds
 from decentral.training.batches import DataSplit, Prepare
 from decentral.training.engines.eager import StepLoss
 from decentral.training.flat_model import FlatModel, named_tensors
+from decentral.training.frozen_guard import get_frozen_guard
 from decentral.training.function_calls import FrozenModel, FunctionCall, Samples, TaskLoss
 from decentral.training.gpu import explain_gpu_memory
 from decentral.training.interfaces import Poll, Sgd
@@ -126,7 +125,8 @@ class FunctionRunner:
         again with the original model, arguments and random numbers.
         """
         model = self.get_model(0)
-        frozen = named_tensors(model.module).keys() - dict(model.shapes).keys()  # too large to copy
+        shared = named_tensors(model.module).keys() - dict(model.shapes).keys()
+        frozen = shared - get_frozen_guard(model).copies.keys()  # too large to copy
         sample_shape: tuple[int, ...] | None = None
         stack = ExitStack()
         bound: tuple[Callable[..., Any], torch.nn.Module, Any, list[torch.Tensor]]
@@ -171,7 +171,7 @@ class FunctionRunner:
         model = self.get_model(next(numbers))
         model.load(vector)
         stack.enter_context(_undo_changes(model.module))
-        stack.enter_context(_guard_frozen_parameters(model))
+        stack.enter_context(get_frozen_guard(model).undo_changes())
         stack.enter_context(model.rng_scope())  # This restores the user's own generators at the end.
         for index, generator in enumerate(model.generators):
             reseed(generator, Seeds(seed).integer("generator", index))
@@ -224,30 +224,6 @@ def _undo_changes(module: torch.nn.Module) -> Iterator[None]:
             dictionary.update(content)
         for parameter, value in is_trained.items():
             parameter.requires_grad_(value)
-
-
-_frozen_checksums: WeakKeyDictionary[torch.nn.Module, dict[str, int]] = WeakKeyDictionary()
-
-
-@contextmanager
-def _guard_frozen_parameters(model: FlatModel) -> Iterator[None]:
-    """Raise ``RunFailed`` if the block trains a parameter that is not part of a node's vector."""
-
-    def checksum(tensor: torch.Tensor) -> int:
-        return zlib.crc32(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
-
-    own = dict(model.shapes)
-    frozen = {name: each for name, each in model.module.named_parameters() if name not in own}
-    if model.module not in _frozen_checksums:
-        _frozen_checksums[model.module] = {name: checksum(each) for name, each in frozen.items()}
-    yield
-    for name, each in frozen.items():
-        was_unfrozen = each.requires_grad or each.grad is not None
-        if was_unfrozen and checksum(each) != _frozen_checksums[model.module][name]:
-            raise RunFailed(
-                f"your function changes the frozen parameter model.{name}, which all nodes share; "
-                "work on copy.deepcopy(model) instead"
-            )
 
 
 def _list_tensors(values: Any, skipped: Container[str]) -> list[torch.Tensor]:

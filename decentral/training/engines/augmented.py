@@ -19,6 +19,8 @@ from decentral.training.optimizers import get_optimizer_settings
 from decentral.training.rng_state import RngScope, derive_seed, step_seed
 
 _TRIAL_SAMPLES = 64
+_TRIAL_PASSES = 4
+"""How often the trial samples are augmented in pairs, to find shapes that vary from batch to batch."""
 _SAMPLES_AT_ONCE = 128
 """Batches are augmented in a row, because a step evicts PyTorch's code from the cache."""
 
@@ -27,7 +29,7 @@ def augment_trial_samples(samples: DataSplit, prepare: Prepare) -> DataSplit:
     """Return some augmented samples, including the lowest and the highest class, to compile and try a step.
 
     Raises:
-        UnsupportedError: ``prepare`` does not return one tensor.
+        UnsupportedError: ``prepare`` does not return one tensor, or its samples differ in shape or dtype.
     """
     positions = samples.positions_of(np.arange(len(samples)))
     chosen = positions[np.linspace(0, len(positions) - 1, _TRIAL_SAMPLES).astype(np.int64)]
@@ -36,8 +38,12 @@ def augment_trial_samples(samples: DataSplit, prepare: Prepare) -> DataSplit:
         chosen[-2:] = positions[[labels.argmin(), labels.argmax()]]
     with RngScope():
         inputs = prepare(torch.from_numpy(samples.inputs[chosen]))
-    if not isinstance(inputs, torch.Tensor) or len(inputs) != len(chosen):
-        raise UnsupportedError("an augmentation that does not return one tensor with a row per sample")
+        if not isinstance(inputs, torch.Tensor) or len(inputs) != len(chosen):
+            raise UnsupportedError("an augmentation that does not return one tensor with a row per sample")
+        for pair in np.tile(chosen, _TRIAL_PASSES).reshape(-1, 2):
+            batch = prepare(torch.from_numpy(samples.inputs[pair]))
+            if (batch.shape, batch.dtype) != ((2, *inputs.shape[1:]), inputs.dtype):
+                raise UnsupportedError("an augmentation whose batches differ in shape")
     return DataSplit(np.ascontiguousarray(inputs.numpy()), samples.labels[chosen])
 
 

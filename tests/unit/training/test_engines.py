@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 import sys
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -13,9 +14,12 @@ from typer.testing import CliRunner
 
 import decentral
 from decentral import task
+from decentral.compiler.tensors import UnsupportedError
 from decentral.errors import RunFailed
 from decentral.launch.cli import app
+from decentral.training.batches import DataSplit
 from decentral.training.codegen import optimizer_step
+from decentral.training.engines.augmented import augment_trial_samples
 from decentral.training.engines.compiled import CompiledEngine
 from decentral.training.interfaces import Sgd, TorchClass
 from tests.support.paths import ROOT
@@ -226,6 +230,17 @@ def test_inspecting_a_model_leaves_the_users_variables_as_they_were():
     loaded.learner(np.arange(66), SGD).train(2, np.random.default_rng(0))
     assert log == [8, 8]
     assert generator.random() == np.random.default_rng(5).random()
+
+
+@pytest.mark.parametrize("probability", [0.0, 0.05, 0.5])
+def test_an_augmentation_whose_batches_differ_in_shape_is_not_compiled(probability):
+    def drop_a_point(points):
+        return points[:, 1:] if torch.rand(()) < probability else points
+
+    samples = DataSplit(np.zeros((40, 5, 3), np.float32), np.arange(40) % 2)
+    refusal = pytest.raises(UnsupportedError, match="differ in shape") if probability else nullcontext()
+    with refusal:
+        assert augment_trial_samples(samples, drop_a_point).inputs.shape[1:] == (5, 3)
 
 
 def test_initial_weights_depend_on_the_seed_alone():
