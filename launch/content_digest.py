@@ -21,13 +21,22 @@ import threading
 import warnings
 import weakref
 import zlib
+from argparse import Namespace
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date
 from functools import cache
 from pathlib import PurePath
-from types import CodeType, FunctionType, GeneratorType, MappingProxyType, MethodType, ModuleType
+from types import (
+    CodeType,
+    FunctionType,
+    GeneratorType,
+    MappingProxyType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -151,6 +160,32 @@ def digest_values(objects: Mapping[str, object]) -> ValueDigests:
 
     complete = content_digest(objects, simplify=drop_code)
     return ValueDigests(content_digest(objects, simplify=drop_bookkeeping), complete)
+
+
+def digest_options(objects: Mapping[str, object]) -> dict[str, str]:
+    """Return a digest of each number, text or path among the global variables that ``objects`` use.
+
+    The entries of a dictionary or a namespace get their own names, such as ``args.lr``.
+    """
+    options: dict[str, object] = {}
+    code_kinds = (_Variable, type, ModuleType, FunctionType, staticmethod, classmethod, property, dict)
+
+    def collect(value: Any) -> Any:
+        kind = type(value)
+        if kind is _Variable:
+            name = value.name.removeprefix("__main__.")
+            options[name] = held = value.value
+            entries = vars(held) if type(held) in (Namespace, SimpleNamespace) else held
+            if type(entries) is dict:
+                options.update({f"{name}.{key}": each for key, each in entries.items() if type(key) is str})
+        return value if issubclass(kind, code_kinds) else None  # Data takes long to read.
+
+    with suppress(UnreadableError):
+        content_digest(objects, simplify=collect)
+    plain = (type(None), bool, int, float, str, PurePath)
+    return {
+        name: content_digest({name: each}) for name, each in options.items() if issubclass(type(each), plain)
+    }
 
 
 def checksum_arrays(value: object) -> str | None:

@@ -103,7 +103,15 @@ def restore_run(
         raise ConfigError(f"{run} cannot be resumed: {obstacle}")
     with (
         use_arguments(read_arguments(run)),
-        use_run_code(run, manifest, experiment.arms, display.show, current=current, shared=shared) as code,
+        use_run_code(
+            run,
+            manifest,
+            experiment.arms,
+            display.show,
+            current=current,
+            shared=shared,
+            runs_commands=options.run_commands,
+        ) as code,
     ):
         yield use_input_copies(experiment, manifest.get("files"), RunFolder(run)), code
 

@@ -82,7 +82,8 @@ def repeat_run(run: Path, options: RunOptions, display: Progress) -> Path:
             raise ConfigError(f"{run} cannot be repeated: {code.problem}")
         else:
             shared = None if options.hosts is None else options.out
-            base = stack.enter_context(use_unpacked(code, shared, warn, out=options.out))
+            unpacked = use_unpacked(code, shared, warn, out=options.out, runs_commands=options.run_commands)
+            base = stack.enter_context(unpacked)
         study = build_study(use_input_copies(experiment, manifest.get("files"), folder))
         # The run may have had only some of the jobs (--part).
         study = replace(study, jobs=[job for job in study.jobs if (job.arm.name, job.seed) in jobs])

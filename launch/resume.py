@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from decentral import __version__
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, join_with_and
 from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage
 from decentral.files.run_records import list_jobs_with_hosts, read_manifest
@@ -39,7 +39,7 @@ from decentral.launch.plan.study import Study, build_study
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.watch import RunStatus, list_runs, read_status
 from decentral.launch.report_process import reporter
-from decentral.launch.reuse import assign_identities, find_run_difference
+from decentral.launch.reuse import assign_identities, digest_script_options, find_run_difference
 from decentral.launch.run_folder.checkpoints import list_checkpoint_numbers
 from decentral.launch.run_folder.folder import TUNING, FolderLock, JobFolder, RunFolder
 from decentral.launch.run_folder.manifest import Launcher, Manifest, clear_launcher
@@ -101,6 +101,10 @@ def _find_same_run(study: Study, options: RunOptions, display: Progress) -> RunS
             continue
         if (difference := find_run_difference(status.run, identities)) is None:
             return status
+        earlier = read_manifest(first).get("script_options", {})
+        current = digest_script_options(stages[0].experiment.arms)
+        if changed := [name for name, digest in earlier.items() if current.get(name, digest) != digest]:
+            difference = f"the earlier run had another value of {join_with_and(changed)}"
         causes.append(f"{difference} ({status.name})")
     if (runs[0].manifest.get("versions") or {}).get("decentral") != __version__:
         advice = f"to continue that run instead, use decentral resume {runs[0].run}"

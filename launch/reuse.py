@@ -29,7 +29,7 @@ from decentral.files.run_records import (
     read_manifest,
 )
 from decentral.installed import LACKS_LINKS, PACKAGE, recorded_files
-from decentral.launch.content_digest import UnreadableError, content_digest, digest_values
+from decentral.launch.content_digest import UnreadableError, content_digest, digest_options, digest_values
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.software import list_agent_files
@@ -219,6 +219,12 @@ def digest_script_objects(arms: Sequence[Arm], code: UserCode) -> dict[str, str]
             digest = "unreadable"
         digests[f"{name.partition(':')[2]} {versions}"] = digest
     return digests
+
+
+def digest_script_options(arms: Sequence[Arm]) -> dict[str, str]:
+    """Return a digest of each plain value that the classes of ``arms`` from a script use, by its name."""
+    objects = {name: value for arm in arms for name, value in _custom_objects(arm).items() if ":" in name}
+    return digest_options(objects)
 
 
 def hash_code(arm: Arm) -> str:

@@ -84,6 +84,7 @@ class RunOptions:
         resume_options: the command-line words that a resume needs again, such as ``--cores`` and its value.
             They are only recorded, so that ``decentral status`` can print them.
         uses_live_code: whether a resumed run uses the objects of this process, which equal those of the run.
+        run_commands: whether a resumed or repeated run executes the shell commands of its script.
     """
 
     out: Path
@@ -108,6 +109,7 @@ class RunOptions:
     code: RunCode | None = None
     resume_options: Sequence[str] = ()
     uses_live_code: bool = False
+    run_commands: bool = False
 
     def __post_init__(self) -> None:
         if self.cores is not None and (type(self.cores) is not int or self.cores < 1):

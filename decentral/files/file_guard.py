@@ -45,11 +45,17 @@ class FileGuard:
     own shell commands are skipped too, because their effects are unknown, and their output is empty. Any
     other change raises ``PermissionError``.
 
+    Args:
+        runs_commands: whether the shell commands run instead.
+
     Attributes:
         refusals: the number of changes that the guard has prevented.
+        skipped_commands: the shell commands that the guard has skipped.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, runs_commands: bool = False) -> None:
+        self._runs_commands = runs_commands
+        self.skipped_commands: list[str] = []
         self.refusals = 0
         self._is_active = False
         self._created: set[str] = set()
@@ -66,10 +72,12 @@ class FileGuard:
         start = subprocess.Popen.__init__
 
         def start_or_skip(process: Any, args: Any, *others: Any, **options: Any) -> None:
-            caller = _find_users_call() if self._is_active else None
+            caller = _find_users_call() if self._is_active and not self._runs_commands else None
             is_captured = options.get("stdout") == subprocess.PIPE
             if caller is not None and not (needs_output and (is_captured or _uses_result(caller))):
                 self.refusals += 1
+                words = [args] if _is_path(args) else args
+                self.skipped_commands.append(" ".join(map(os.fsdecode, words)))
                 args = [sys.executable, "-I", "-S", "-c", ""]
                 options |= {"shell": False, "executable": None}
             start(process, args, *others, **options)
@@ -122,7 +130,10 @@ class FileGuard:
         names = [each for each in arguments[_CHANGED_ARGUMENTS.get(event, slice(0))] if _is_path(each)]
         paths = {os.path.realpath(os.fsdecode(name)) for name in names}
         self._created |= {path for path in paths if not os.path.exists(path)}
-        if event == "os.system" or any(map(_has_content, paths - self._created)):
+        is_skipped_command = event == "os.system" and not self._runs_commands
+        if is_skipped_command:
+            self.skipped_commands.append(os.fsdecode(arguments[0]))
+        if is_skipped_command or any(map(_has_content, paths - self._created)):
             self.refusals += 1
             raise _RefusalError("a resumed or repeated run does not change your files")
 

@@ -87,6 +87,7 @@ class ManifestRecord(SessionEntry, total=False):
     overrides: Sequence[str] | None
     settings: dict[str, str]  # the checksums of the files with the settings
     data: dict[str, list[str]]  # the checksums of each task's samples
+    script_options: dict[str, str]  # a digest of each plain value that the script's classes use
     files: dict[str, dict[str, str]]  # the copy and the checksum of each input file
     modules: dict[str, dict[str, Any]]  # the folder and the hash of each of the user's modules
     code: dict[str, Any]  # the fields of ``UserCode``

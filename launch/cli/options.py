@@ -45,6 +45,14 @@ OptionalRunArgument: TypeAlias = Annotated[
 OutOption: TypeAlias = Annotated[
     Path, typer.Option(metavar="DIR", help="Folder that contains the run folders, as given to decentral run.")
 ]
+RunCommandsOption: TypeAlias = Annotated[
+    bool,
+    typer.Option(
+        "--run-commands",
+        help="Run the shell commands of the script that started the run, such as one that unpacks data. By "
+        "default, they are skipped, because they may change your files.",
+    ),
+]
 
 
 HOST_OPTIONS = ("hosts", "slurm", "ray")

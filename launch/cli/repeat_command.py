@@ -16,6 +16,7 @@ from decentral.launch.cli.options import (
     REPEATED_ON_RESUME,
     ExecutorName,
     RequiredRunArgument,
+    RunCommandsOption,
     load_chosen_hosts,
     with_run_options,
 )
@@ -48,6 +49,7 @@ def repeat(
         Path | None,
         typer.Option(metavar="RUN", help="Run nothing, and compare with this earlier repetition instead."),
     ] = None,
+    run_commands: RunCommandsOption = False,
     **_: Any,
 ) -> None:
     """Repeat a run from its folder, and check that the results are identical.

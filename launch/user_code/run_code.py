@@ -109,6 +109,7 @@ def use_run_code(
     *,
     current: bool | None,
     shared: Path | None,
+    runs_commands: bool = False,
 ) -> Iterator[RunCode | None]:
     """Import the code with which the run in the folder ``run`` continues, inside the block.
 
@@ -116,7 +117,7 @@ def use_run_code(
         run, manifest, arms: the run.
         show: receives messages for the user.
         current: whether to use the user's current files. None uses them only if the user's code has crashed.
-        shared: see ``use_unpacked``.
+        shared, runs_commands: see ``use_unpacked``.
 
     Yields:
         The code, or None if the run has no copies. Such a run uses the current files.
@@ -148,7 +149,13 @@ def use_run_code(
     if original is None or edited or stored.script or _has_other_working_folder(stored, original):
         out = run.resolve().parents[1 if run.name == TUNING else 0]
         with use_unpacked(
-            stored, shared, lambda text: show(Note.warning(text)), original, out=out, continues_logs=True
+            stored,
+            shared,
+            lambda text: show(Note.warning(text)),
+            original,
+            out=out,
+            continues_logs=True,
+            runs_commands=runs_commands,
         ) as base:
             yield replace(code, unpacked=base)
     else:

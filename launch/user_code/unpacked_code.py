@@ -13,7 +13,7 @@ from contextlib import ExitStack, chdir, contextmanager, nullcontext, suppress
 from pathlib import Path
 from types import ModuleType
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, DecentralError, Interrupted, join_with_and
 from decentral.files.atomic_write import make_write_error
 from decentral.files.file_guard import FileGuard
 from decentral.installed import RUNS
@@ -39,6 +39,7 @@ def use_unpacked(
     *,
     out: Path = RUNS,
     continues_logs: bool = False,
+    runs_commands: bool = False,
 ) -> Iterator[Path]:
     """Unpack ``code``, import the user's modules from there inside the block, and yield the folder.
 
@@ -50,6 +51,7 @@ def use_unpacked(
             files there, and the files that the code creates end up there.
         out: where to create a folder for all other files that the jobs write.
         continues_logs: whether the jobs append to the existing files that a script has opened.
+        runs_commands: whether the shell commands of a script run again.
     """
     watch_opened_files()
     levels = original.parts[1:][-_LINKED_LEVELS:] if original else ()
@@ -61,9 +63,11 @@ def use_unpacked(
         known = {place: {*os.listdir(place), "__pycache__"} for place in folders}
         top = (base, *base.parents)[len(levels)]
         out = out.absolute()
-        stack.enter_context(
-            _use_code(code, base, has_only_copies=original is None, continues_logs=continues_logs)
-        )
+        stack.enter_context(_use_code(code, base, has_only_copies=original is None))
+        if code.script is not None:
+            guard = FileGuard(runs_commands=runs_commands)
+            stack.enter_context(_name_skipped_commands(guard))
+            stack.enter_context(_use_script(base / code.script, guard, continues_logs=continues_logs))
         stack.callback(_keep_written_files, top, _list_files(top), out, warn)
         for place, folder in folders.items():
             stack.callback(_move_new_files, place, folder, known[place])
@@ -186,7 +190,7 @@ def _is_link(folder: Path) -> bool:
 
 
 @contextmanager
-def _use_code(code: UserCode, base: Path, *, has_only_copies: bool, continues_logs: bool) -> Iterator[None]:
+def _use_code(code: UserCode, base: Path, *, has_only_copies: bool) -> Iterator[None]:
     """Make this process and its children import the user's code from ``base`` inside the block."""
     with ExitStack() as stack:
         stack.enter_context(use_arguments(code.arguments))
@@ -206,22 +210,41 @@ def _use_code(code: UserCode, base: Path, *, has_only_copies: bool, continues_lo
         stack.enter_context(pin_sources(code.list_sources(base)))  # the code may extend sys.path itself
         if code.working_folder is not None:
             stack.enter_context(chdir(base / code.working_folder))
-        abandoned = []
-        if code.script is not None:
-            stack.callback(sys.modules.__setitem__, "__main__", sys.modules["__main__"])
-            guard = FileGuard()
-            abandoned = _execute_script(base / code.script, guard)
-            if continues_logs:
-                guard.reconnect_files()
+        yield
+
+
+@contextmanager
+def _use_script(path: Path, guard: FileGuard, *, continues_logs: bool) -> Iterator[None]:
+    """Let the script ``path`` be the module ``__main__`` inside the block."""
+    with ExitStack() as stack:
+        stack.callback(sys.modules.__setitem__, "__main__", sys.modules["__main__"])
+        abandoned = _execute_script(path, guard)
+        if continues_logs:
+            guard.reconnect_files()
         try:
             yield
         except ConfigError as error:
             if not abandoned or error.run_folder is not None:
                 raise
             raise ConfigError(
-                f"{code.script} was not fully restored, because `{abandoned[0]}` may change your files; "
+                f"{path.name} was not fully restored, because `{abandoned[0]}` may change your files; "
                 f"{ADVICE}\nThe run cannot start: {error}"
             ) from error
+
+
+@contextmanager
+def _name_skipped_commands(guard: FileGuard) -> Iterator[None]:
+    """Add the shell commands that ``guard`` has skipped to an error of the block."""
+    try:
+        yield
+    except DecentralError as error:
+        if guard.skipped_commands and not isinstance(error, Interrupted):
+            commands = join_with_and(f"`{command}`" for command in guard.skipped_commands)
+            error.add_note(
+                f"decentral has skipped {commands} in the script, because a command may change your files. "
+                "To run the script's commands, add --run-commands to decentral resume or decentral repeat."
+            )
+        raise
 
 
 @contextmanager

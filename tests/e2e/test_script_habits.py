@@ -261,3 +261,26 @@ for MU in (1.0, 5.0):
 def test_a_method_in_a_notebook_sees_the_current_global_variables(kernel: Any) -> None:
     reply = kernel.execute_interactive(CELL, output_hook=lambda _: None, timeout=300)
     assert reply["content"]["status"] == "ok", reply["content"]
+
+
+def test_a_skipped_command_is_named_and_an_option_runs_it(tmp_path: Path) -> None:
+    top = """
+import subprocess, tempfile
+scratch = pathlib.Path(tempfile.mkdtemp(dir=HERE))
+subprocess.run([sys.executable, "-c", "open('unpacked', 'w').write('0.25')"], cwd=scratch, check=True)
+SCALE = float((scratch / "unpacked").read_text())
+"""
+    run = run_script(tmp_path, top=top)
+    refusal = extend(tmp_path, run, code=2)
+    assert "open('unpacked', 'w')" in refusal
+    assert "--run-commands" in refusal
+    assert "are identical" in call(tmp_path, "repeat", run, "--run-commands", "--out", "again", "--no-report")
+    call(tmp_path, "resume", run, "--set", "run.max_rounds=6", "--no-report", "--run-commands")
+    assert read_scales(tmp_path) == [0.25] * 6
+
+
+def test_a_new_run_names_the_value_of_the_script_that_differs(tmp_path: Path) -> None:
+    script = SCRIPT.format(change="options.unread = value", top="")
+    (tmp_path / "train.py").write_text(script.replace("report=False", "report=False, resume=True"))
+    call(tmp_path, "train.py", "0")
+    assert "the earlier run had another value of options.unread (" in call(tmp_path, "train.py", "1")
