@@ -2,7 +2,7 @@
 
 A node counts from its first join until an outage without an end. A node that is temporarily offline still
 counts, even if the job ends before the node returns. Once all nodes have left, they all count again, so
-that the job has a final result.
+that the job has a final result. With ``evaluate.nodes = "all"``, every node always counts.
 """
 
 from __future__ import annotations
@@ -28,6 +28,11 @@ class Membership(NamedTuple):
 
 
 ALWAYS_COUNTS = Membership()
+
+
+def counts_all_nodes(nodes: str | None, rules: str | None) -> bool:
+    """Return whether every node always counts, given the keys ``evaluate.nodes`` and ``run.rules``."""
+    return rules == "0.4.0" if nodes is None else nodes == "all"
 
 
 def find_memberships(away_s: Mapping[int, Sequence[float]], limit_s: float | None) -> dict[int, Membership]:

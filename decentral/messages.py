@@ -7,7 +7,7 @@ round, time_ns, map_hash, age, batch, parts]``, optionally followed by ``label``
 
 * ``parts`` has for each fragment its number (4 bytes), its length in bytes (4 bytes) and its signed sequence
   number (8 bytes), all little-endian.
-* ``label`` is ``[role, tag]`` on the real network, and empty otherwise.
+* ``label`` is ``[role, tag]`` on the real network and for ``keeps_rounds``, and empty otherwise.
 * ``layouts`` has for each fragment its index in ``DTYPES`` (1 byte), its number of dimensions (1 byte) and
   its shape (8 bytes per dimension). It is left out if all fragments are float32 vectors.
 
@@ -117,8 +117,8 @@ class Message(NamedTuple):
         control_words: how many entries at the end of ``values`` are not model parameters, such as the indices
             of a sparse model (see ``decentral.sparse``). Only the sender needs this number, to compute the
             message size, so it is not transmitted.
-        label: tells the receiver how to handle the message, in jobs that use the real network. It holds the
-            fields ``role`` and ``tag`` of the message's ``MessageInfo``.
+        label: tells the receiver how to handle the message, on the real network and for ``keeps_rounds``.
+            It holds the fields ``role`` and ``tag`` of the message's ``MessageInfo``.
         stamp_ns: the value of ``arrived_ns``, or None. The receiver sets it.
     """
 
@@ -291,9 +291,9 @@ _FIXED_HEADER_BYTES = 3 + (2 + JOB_ID_BYTES) + (2 + TIME_BYTES) + (2 + MAP_HASH_
 def header_bytes(batch: int, messages: Sequence[Message]) -> int:
     """Return the size of the header that ``encode_header`` would create for a batch of ``messages``.
 
-    The size is usually computed without encoding the header. The messages must have an empty ``label``.
+    The size is usually computed without encoding the header.
     """
-    if _needs_layouts(messages):
+    if messages[0].label or _needs_layouts(messages):
         return len(encode_header(bytes(JOB_ID_BYTES), batch, messages))
     first, parts = messages[0], _PART.size * len(messages)
     return (
@@ -489,15 +489,15 @@ def group_into_batches(
 ) -> list[tuple[int, list[Message]]]:
     """Group (destination, message) pairs into batches, in the order of their first appearance.
 
-    Messages travel in one batch if they have the same destination and the same ``round``, ``kind`` and
-    ``age`` fields. A batch has at most ``batch_bytes`` of payload, because receivers limit its size. A single
+    Messages travel in one batch if they have the same destination and the same ``round``, ``kind``, ``age``
+    and ``label``. A batch has at most ``batch_bytes`` of payload, because receivers limit its size. A single
     message that is larger forms a batch of its own. A batch has the ``time_ns`` of its first message, so
     ``keeps_times`` also separates messages with different times.
     """
-    batches: defaultdict[tuple[int, ...], list[Message]] = defaultdict(list)
+    batches: defaultdict[tuple[Any, ...], list[Message]] = defaultdict(list)
     for destination, message in outgoing:
         time_ns = message.time_ns if keeps_times else 0
-        batches[destination, message.round, message.kind, message.age, time_ns].append(message)
+        batches[destination, message.round, message.kind, message.age, time_ns, message.label].append(message)
     return [
         (key[0], piece)
         for key, batch in batches.items()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -23,6 +23,7 @@ from decentral.files.run_records import (
     JobEntry,
 )
 from decentral.launch.executors.executor import Executor
+from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.requirements import check_writable, estimate_checkpoint_space, estimate_disk_bytes
 from decentral.launch.plan.durations import estimate_rounds
@@ -51,8 +52,12 @@ _WRITE_PAUSE_FACTOR = 20
 _DISK_CHECK_INTERVAL_S = 5.0
 _INTERRUPTED = "interrupted by the user"
 _OUTDATED_PREDICTIONS = (
-    "predict_with was called only once in the loop, so all later evaluations used the model of that round; "
-    "call it in every round, or once before the loop"
+    "predict_with fixed a node's final model, and the node then finished at least two further rounds, which "
+    "its result does not include; call predict_with in every round, or only before the loop"
+)
+_MIXED_SLOTS = (
+    "a control message and a model fragment have the same fragment number, so one can replace the other; "
+    "give the control message its own number, as in node.control_message(t, values, slot=len(fragments))"
 )
 _REPAIRED_VARIANCES = (
     "an update made a running variance negative, so decentral replaced it with a fallback value; in your "
@@ -264,8 +269,8 @@ class JobScheduler:
         self._point_to_output(job)
         if _has_repaired_variances(job):
             display.note_once(str(Note.warning(f'arm "{job.arm.name}": {_REPAIRED_VARIANCES}')))
-        if _has_outdated_predictions(job):
-            display.note_once(str(Note.warning(f'arm "{job.arm.name}": {_OUTDATED_PREDICTIONS}')))
+        for warning in _list_algorithm_warnings(job):
+            display.note_once(str(Note.warning(f'arm "{job.arm.name}": {warning}')))
         if outcome.distrust:
             display.note(f"NOT TRUSTWORTHY: {job.spec.name}: {'; '.join(outcome.distrust)}")
         self._unwritten.append((job, outcome, wall_s))
@@ -356,12 +361,17 @@ def _has_repaired_variances(job: Job) -> bool:
     return any("repaired_variances" in read_last_event(log) for log in logs)
 
 
-def _has_outdated_predictions(job: Job) -> bool:
-    """Return whether all evaluated models of ``job`` were fixed by a single call of ``predict_with``."""
+def _list_algorithm_warnings(job: Job) -> Iterator[str]:
+    """Yield the warnings about a custom algorithm that its nodes have logged at the end of ``job``."""
     world = job.spec.world
-    nodes = (node for node in range(world.nodes) if node not in world.adversaries)
-    logs = [job.folder.server_log] if world.evaluates_server else map(job.folder.node_log, nodes)
-    return world.uses_torch and all("outdated_prediction" in read_last_event(log) for log in logs)
+    if custom_module_name(job.arm.algorithm.name) is None:
+        return
+    logs = [*map(job.folder.node_log, range(world.nodes)), job.folder.server_log]
+    ends = [*map(read_last_event, logs)]
+    if any("outdated_prediction" in ends[node] for node in world.evaluated):
+        yield _OUTDATED_PREDICTIONS
+    if any("mixed_slots" in end for end in ends):
+        yield _MIXED_SLOTS
 
 
 def _verify_and_sync(job: Job, outcome: Outcome) -> Outcome:

@@ -164,6 +164,7 @@ class Results:
         target: float | None = None,
         metric: str | None = None,
         higher_is_better: bool | None = None,
+        nodes: Literal["present", "all"] | None = None,
     ) -> Results:
         """Return these results with other options for ``summary``, ``table``, ``plot`` and ``report``.
 
@@ -174,9 +175,10 @@ class Results:
             target: another target.
             metric: the metric that ranks the arms.
             higher_is_better: the direction of ``metric``.
+            nodes: which nodes count, in place of the key ``evaluate.nodes``.
         """
         chosen = (arms,) if isinstance(arms, str) else tuple(arms)
-        view = View(chosen, names or {}, colors or {}, target, metric, higher_is_better)
+        view = View(chosen, names or {}, colors or {}, target, metric, higher_is_better, nodes)
         return Results(view.apply(self.logs))
 
     def report(self) -> Path:

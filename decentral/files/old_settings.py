@@ -48,6 +48,10 @@ def upgrade_arm(arm: dict[str, Any]) -> None:
     This is the only function that knows what a missing key means. It skips the tables that a damaged record
     lacks, so that a report can still be written.
     """
+    timeline = arm.get("timeline") or ()
+    if "rules" not in (arm.get("run") or {}) and timeline and not any(each.get("path") for each in timeline):
+        # Since version 0.5.0, reports of such runs leave out the nodes that join late or leave for good.
+        _add_missing(arm.get("evaluate"), {"nodes": "present"})
     for table, values in _TABLE_VALUES.items():
         _add_missing(arm.get(table), values)
     for (table, name), values in _COMPONENT_VALUES.items():

@@ -9,8 +9,8 @@ from decentral import FloatArray
 from decentral.buffers import allocate_vector, copy_vector, have_equal_bits
 
 _SAVED = ("averaged", "averagings", "trained")
-_SAVED_IF_SET = {"after_training": None, "predictor": None, "is_chosen": False, "single_call_age": 0}
-_UNDONE = ("averaged", "trained", "after_training", "predictor", "chosen")
+_SAVED_IF_SET = {"after_training": None, "predictor": None, "is_chosen": False, "rounds_since_choice": 0}
+_UNDONE = ("averaged", "trained", "after_training", "predictor", "chosen", "rounds_since_choice")
 
 
 class ChoiceRules(NamedTuple):
@@ -20,11 +20,13 @@ class ChoiceRules(NamedTuple):
         after_training: Whether ``evaluate.after`` is ``"training"``.
         idle_rounds: After how many rounds without an averaging the current model counts.
         every_change: Whether every change counts as an averaging, because only the server is evaluated.
+        fixes_model: Whether a prediction fixes the model. In version 0.4.0, it only counted as an averaging.
     """
 
     after_training: bool = False
     idle_rounds: int = 1
     every_change: bool = False
+    fixes_model: bool = True
 
 
 class ModelChoice:
@@ -73,7 +75,7 @@ class ModelChoice:
         predictor: The pickled call from ``Node.predict_with``, or None if the model itself predicts.
         is_chosen: Whether the algorithm has made that call in its loop.
         chosen: The model at the latest such call, or None.
-        single_call_age: If there was only one such call, 1 plus the rounds that have ended since, or else 0.
+        rounds_since_choice: The rounds that have ended since that call, including the round of the call.
         awaits_update: Whether the node has computed gradients or an update, but has not applied them yet.
         has_unused_messages: Whether the algorithm has taken messages, and has neither averaged nor applied an
             update since. Messages of an earlier round no longer count once the node trains.
@@ -94,7 +96,7 @@ class ModelChoice:
         self.predictor: bytes | None = None
         self.is_chosen = False
         self.chosen: FloatArray | None = None
-        self.single_call_age = 0
+        self.rounds_since_choice = 0
         self.awaits_update = False
         self.has_unused_messages = False
         self.idle_rounds = 0
@@ -146,8 +148,12 @@ class ModelChoice:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the algorithm has chosen a model only once, and has finished a later round."""
-        return self.single_call_age > 2
+        """Whether the algorithm has fixed the model, and has then finished two further rounds."""
+        return self.rounds_since_choice > 2
+
+    @property
+    def _is_fixed(self) -> bool:
+        return self.is_chosen and self._rules.fixes_model
 
     @property
     def _has_local_steps(self) -> bool:
@@ -217,7 +223,7 @@ class ModelChoice:
 
     def predicted(self) -> None:
         """Record that the algorithm has chosen the current model for its predictions."""
-        self.single_call_age = 0 if self.is_chosen else 1
+        self.rounds_since_choice = 0
         self.is_chosen = True
         self._habits.add("averages")
         self._applied_locally = False
@@ -231,7 +237,7 @@ class ModelChoice:
         if not keeps_training:
             self.after_training = self._after_latest_step = None
         self.averaged_to(self._x)
-        self.chosen = self.averaged if self.is_chosen else None
+        self.chosen = self.averaged if self._is_fixed else None
 
     def round_ended(
         self,
@@ -253,8 +259,8 @@ class ModelChoice:
         """
         self._end_averaging(before_change, in_background=in_background)
         self._has_new_messages = False
-        if self.single_call_age:
-            self.single_call_age += 1
+        if self._is_fixed:
+            self.rounds_since_choice += 1
         if self._after_latest_step is not None and is_in_time:
             before_change()
             self.after_training = round_, self._after_latest_step
@@ -308,4 +314,4 @@ class ModelChoice:
             setattr(self, name, state[name])
         for name, default in _SAVED_IF_SET.items():
             setattr(self, name, state.get(name, default))
-        self.chosen = state.get("chosen", self.averaged) if self.is_chosen else None
+        self.chosen = state.get("chosen", self.averaged) if self._is_fixed else None

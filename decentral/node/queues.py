@@ -59,6 +59,12 @@ class OutQueue:
         copies_messages: Whether to send copies, because the algorithm may write to a message later.
         staggers_receivers: Whether ``stagger`` changes the order of messages.
         first_receiver: The ID with which ``stagger`` starts. The default is the next ID after the node's.
+        labels_roles: Whether messages with ``Role.KEEP`` get a label, as ``keeps_rounds`` requires.
+        checks_slots: Whether to set ``has_mixed_slots``.
+
+    Attributes:
+        has_mixed_slots: Whether the node has enqueued a control message and a model fragment at the same
+            time, with the same receiver and fragment number.
     """
 
     def __init__(
@@ -72,7 +78,14 @@ class OutQueue:
         copies_messages: bool = False,
         staggers_receivers: bool = False,
         first_receiver: int | None = None,
+        labels_roles: bool = False,
+        checks_slots: bool = False,
     ) -> None:
+        self._labels_roles = labels_roles
+        self._checks_slots = checks_slots
+        self._slots_ns = 0
+        self._is_control: dict[tuple[int, int], bool] = {}  # for each slot that was filled at ``_slots_ns``
+        self.has_mixed_slots = False
         self._staggers_receivers = staggers_receivers
         self._first_receiver = node + 1 if first_receiver is None else first_receiver
         self._communicator = communicator
@@ -113,8 +126,9 @@ class OutQueue:
                 ``flush``, all older messages are dropped, as in DivShare. With ``backlog``, all older
                 messages are sent first.
             role: How the receiver treats the messages. With ``Role.LATEST``, it keeps only the newest message
-                per sender and fragment. With ``Role.KEEP``, it stores every message for its round.
-                ``Role.PING`` is like ``Role.LATEST``, but the receiver also sends an answer.
+                per sender and fragment. With ``Role.KEEP``, it stores every message for ``take_round``, if
+                the algorithm declares ``keeps_rounds``. ``Role.PING`` is like ``Role.LATEST``, but the
+                receiver also sends an answer. Import ``Role`` from ``decentral.messages``.
             at_ns: The time in nanoseconds at which the messages are enqueued. The default is the current
                 time. The time must not be later than the end of the node's next training or wait.
         """
@@ -124,7 +138,21 @@ class OutQueue:
             distinct = {id(message.values): message for _, message in outgoing}
             copies = {key: message.copied(writable=False).values for key, message in distinct.items()}
             outgoing = [(j, m._replace(values=copies[id(m.values)], age=int(m.age))) for j, m in outgoing]
+        if self._labels_roles:
+            is_kept = role == Role.KEEP
+            outgoing = [(j, m._replace(label=(int(role), m.round) if is_kept else ())) for j, m in outgoing]
+        if self._checks_slots and not (self._labels_roles and role == Role.KEEP and queue == "backlog"):
+            self._check_slots(outgoing, self._communicator.now_ns() if at_ns is None else at_ns)
         self._communicator.put(outgoing, role=role, queue=queue, at_ns=at_ns)
+
+    def _check_slots(self, outgoing: Iterable[Outgoing], at_ns: int) -> None:
+        if at_ns != self._slots_ns:
+            self._slots_ns = at_ns
+            self._is_control.clear()
+        for receiver, message in outgoing:
+            is_control = message.control_words == message.values.size > 0
+            if self._is_control.setdefault((receiver, message.fragment), is_control) != is_control:
+                self.has_mixed_slots = True
 
     def stagger(self, items: Iterable[Outgoing]) -> list[Outgoing]:
         """Return ``items`` in an order in which not all nodes send to the same receiver first.
@@ -195,9 +223,17 @@ class InQueue(Stateful):
         copies_messages: Whether the algorithm takes writable copies. The stored values are shared with other
             receivers and with checkpoints.
         on_read: A function that is called whenever ``held`` is read.
+        reads_roles: Whether messages with ``Role.KEEP`` are stored under their round in any case.
+
+    Attributes:
+        has_mixed_slots: Whether a message with the default number 0 has replaced one of another dtype. The
+            receiver has no other way to tell a control message from a fragment.
     """
 
-    NOT_SAVED: ClassVar[str] = "_traffic _keep_rounds _fetch _on_take _on_read _passed_over _copies_messages"
+    NOT_SAVED: ClassVar[str] = (
+        "_traffic _keep_rounds _fetch _on_take _on_read _passed_over _copies_messages _reads_roles "
+        "has_mixed_slots"
+    )
 
     def __init__(
         self,
@@ -208,7 +244,10 @@ class InQueue(Stateful):
         on_take: Callable[[list[Message]], None] | None = None,
         copies_messages: bool = False,
         on_read: Callable[[], None] = lambda: None,
+        reads_roles: bool = False,
     ) -> None:
+        self._reads_roles = reads_roles
+        self.has_mixed_slots = False
         self._traffic = traffic
         self._copies_messages = copies_messages
         self._keep_rounds = keep_rounds
@@ -226,22 +265,29 @@ class InQueue(Stateful):
         self._on_read()
         return len(self._latest) + sum(map(len, self._rounds.values()))
 
+    def has_news(self, received: int) -> bool:
+        """Return whether ``take_latest`` has messages, or more than ``received`` messages have arrived."""
+        self._on_read()
+        return bool(self._latest) or self._traffic.received > received
+
     def put(self, message: Message) -> None:
         """Store an arrived message."""
         self._traffic.received += 1
-        if self._keep_rounds:
+        if self._keep_rounds or (self._reads_roles and message.label[:1] == (Role.KEEP,)):
             self._rounds[message.round].append(message)
             return
         key = key_of(message)
         old = self._latest.get(key)
         if old is not None:
             self._traffic.replaced += 1
+            if not message.fragment and old.values.dtype != message.values.dtype:
+                self.has_mixed_slots = True
             if old.round > message.round:
                 return
         self._latest[key] = message
 
     def arrived(self, round_: int) -> int:
-        """Return the number of stored messages of ``round_``, in constant time."""
+        """Return the number of stored messages of ``round_``, which ``take_round`` would return."""
         return len(self._rounds.get(round_, ()))
 
     def missing(self, round_: int, expected: Iterable[Key]) -> Counter[Key]:
@@ -276,8 +322,22 @@ class InQueue(Stateful):
         given_up = Counter({key: count for key, count in missing.items() if key[0] in lost})
         return sorted((Counter(expected) - given_up).elements())
 
-    def take_round(self, round_: int) -> list[Message]:
-        """Remove and return all messages of ``round_``, sorted by (sender, fragment)."""
+    def take_round(self, round_: int, *, drop_older: bool = False) -> list[Message]:
+        """Remove and return the messages of ``round_`` that have arrived, sorted by (sender, fragment).
+
+        An asynchronous algorithm must declare ``keeps_rounds``, and gets the messages with ``Role.KEEP``.
+        Messages of other rounds stay in the queue. ``drop_older`` discards those of earlier rounds.
+        """
+        if not self._keep_rounds:
+            if not self._reads_roles:
+                raise RunFailed(
+                    "take_round() needs messages that are stored by round; add the line keeps_rounds: "
+                    "ClassVar[bool] = True to the algorithm's class, and send with role=Role.KEEP"
+                )
+            self._fetch(0)
+        if drop_older:
+            for older in [each for each in self._rounds if each < round_]:
+                self._traffic.discarded += len(self._rounds.pop(older))
         return self._hand_out(sorted(self._rounds.pop(round_, ()), key=key_of))
 
     def _hand_out(self, taken: list[Message]) -> list[Message]:

@@ -49,6 +49,7 @@ class SendRules:
         staggers_receivers: Whether download bandwidth can be a bottleneck (see ``OutQueue.stagger``).
         first_receiver: The node to send to first in that case, if the graph names one.
         find_link: Returns the configured link, given a node, its peer and the time.
+        keeps_rounds: Whether an asynchronous algorithm stores messages with ``Role.KEEP`` by round.
     """
 
     sends_any_time: bool = False
@@ -57,6 +58,7 @@ class SendRules:
     staggers_receivers: bool = False
     first_receiver: int | None = None
     find_link: Callable[[int, int, int], Link] | None = None
+    keeps_rounds: bool = False
 
 
 def take_layout(keywords: dict[str, Any]) -> ModelLayout:

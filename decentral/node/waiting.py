@@ -82,7 +82,8 @@ class Waiter:
         """Wait for messages from any sender, and return the newest. See ``Node.listen``."""
         if self._availability is not None:
             until_ns = min(until_ns, self._availability.find_next_change_ns(self._now()))
-        while not self._inqueue.held and self._now() < until_ns:
+        received = self._node.traffic.received
+        while not self._inqueue.has_news(received) and self._now() < until_ns:
             if self._now() >= self._limit_ns:
                 raise TimeIsUp
             # A client can be idle for the whole job, so its silence is no error.

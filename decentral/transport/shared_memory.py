@@ -14,7 +14,7 @@ import numpy as np
 
 from decentral import AnyArray, FloatArray
 from decentral.buffers import allocate_vector
-from decentral.messages import DTYPE_CODES, DTYPES, Kind, Message
+from decentral.messages import DTYPE_CODES, DTYPES, Kind, Message, Role
 from decentral.node.communicator import Outgoing
 from decentral.system import is_address_space_limited
 
@@ -29,12 +29,12 @@ MAX_TOTAL_BYTES = 1 << 29
 """The largest size of the shared memory on a host that limits the address space, as ``ulimit -v`` does."""
 MAX_ENTRIES = 4096
 """The maximum number of messages that one node can have in shared memory at a time."""
-_ENTRY = struct.Struct("<10q8s")
+_ENTRY = struct.Struct("<11q8s")
 """The table entry of one staged message.
 
 Its fields are: marker, byte offset, number of values, dtype code, whether the values are writable, round,
-fragment, time, kind, age and map hash. The marker is the sequence number + 1 until the receiver takes the
-message, then ``_IN_USE``, and finally ``_FREE``.
+fragment, time, kind, age, whether the label says ``Role.KEEP``, and map hash. The marker is the sequence
+number + 1 until the receiver takes the message, then ``_IN_USE``, and finally ``_FREE``.
 """
 _IN_USE = -1
 _FREE = 0
@@ -186,7 +186,7 @@ class PayloadMemory:
 
     def _write_entry(self, sender: int, message: Message) -> bool:
         """Stage ``message``, and return whether there was room for it."""
-        _, round_, fragment, values, map_hash, time_ns, kind, sequence, age, _, _, _ = message
+        _, round_, fragment, values, map_hash, time_ns, kind, sequence, age, _, label, _ = message
         offset = _entry_offset(sender, sequence)
         if values.ndim != 1 or offset in self._used_entries:
             return False
@@ -199,7 +199,7 @@ class PayloadMemory:
             return False
         layout = start, values.size, DTYPE_CODES[values.dtype], values.flags.writeable
         _ENTRY.pack_into(
-            self._entries, offset, _FREE, *layout, round_, fragment, time_ns, kind, age, map_hash
+            self._entries, offset, _FREE, *layout, round_, fragment, time_ns, kind, age, bool(label), map_hash
         )
         self._entry_ints[offset // 8] = sequence + 1  # A receiver must never see half an entry.
         self._used_entries.add(offset)
@@ -294,12 +294,17 @@ class PayloadMemory:
     def _read_entry(self, sender: int, sequence: int) -> Message | None:
         """Return a staged message with a view of its values, or None."""
         entry = _ENTRY.unpack_from(self._entries, _entry_offset(sender, sequence))
-        marker, start, size, code, is_writable, round_, fragment, time_ns, kind, age, map_hash = entry
+        marker, start, size, code, is_writable, round_, fragment, time_ns, kind, age, is_kept, map_hash = (
+            entry
+        )
         if sequence < 0 or marker != sequence + 1:
             return None
         values: AnyArray = np.ndarray(size, DTYPES[code], self._values, start)
         values.setflags(write=bool(is_writable))
-        return Message(sender, round_, fragment, values, map_hash, time_ns, Kind(kind), sequence, age)
+        label = (int(Role.KEEP), round_) if is_kept else ()
+        return Message(
+            sender, round_, fragment, values, map_hash, time_ns, Kind(kind), sequence, age, 0, label
+        )
 
     def _release(self, offset: int, _: object) -> None:
         """Let the sender reuse a payload's memory, because the payload and all its views are gone."""

@@ -102,6 +102,9 @@ def report(
     higher_is_better: Annotated[
         bool | None, typer.Option("--higher-is-better/--lower-is-better", help="The direction of --metric.")
     ] = None,
+    nodes: Annotated[
+        Literal["present", "all"] | None, typer.Option(help="Count these nodes, in place of evaluate.nodes.")
+    ] = None,
 ) -> None:
     """Write the report of one or several runs, or print its main table for a paper."""
     from decentral.launch.run_folder.folder import resolve_run_folder
@@ -118,7 +121,7 @@ def report(
     run = replace(combine_runs(folders), folder=out) if others else read_run(folders[0])
     names = parse_assignments(run, "--rename", rename or ())
     colors = parse_assignments(run, "--color", color or ())
-    run = View(tuple(arm or ()), names, colors, target, metric, higher_is_better).apply(run)
+    run = View(tuple(arm or ()), names, colors, target, metric, higher_is_better, nodes).apply(run)
     if (others or run.view) and decentralizepy is not None:
         raise ConfigError("--decentralizepy exports one run as it is; remove other runs and options")
     report_folder = save_report(run, figures) if figures or not table else run.folder

@@ -43,6 +43,7 @@ class AlgorithmTraits:
             built-in algorithms only read. A subclass does not inherit this trait, because it adds code.
         uses_torch: whether the algorithm passes PyTorch functions to ``node.compute`` or ``node.train``.
         measures_links: whether the algorithm reads ``Message.arrived_ns`` or ``node.traffic_to``.
+        keeps_rounds: whether an asynchronous algorithm reads messages with ``InQueue.take_round``.
         overshoots: whether the algorithm steps beyond the average of the models, as with outer momentum.
         overlaps_exchanges: whether a node averages with several partners at once and adds up the changes.
         sparsifies: whether the algorithm chooses single values to send, instead of whole fragments.
@@ -74,6 +75,7 @@ class AlgorithmTraits:
     only_reads_messages: bool = False
     uses_torch: bool = False
     measures_links: bool = False
+    keeps_rounds: bool = False
 
     overshoots: bool = False
     overlaps_exchanges: bool = False

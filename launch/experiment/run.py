@@ -188,6 +188,7 @@ class WorldSpec:
     public_samples: int = 0
     """The number of samples that all nodes can use."""
     measures_links: bool = False
+    counts_all_nodes: bool = False
     """Whether the nodes learn when messages arrive, and what they have sent to each peer."""
     configured: tuple[NetworkModel, Timeline | None] | None = None
     """The experiment's network and timeline, if a trial has replaced them."""
@@ -204,7 +205,7 @@ class WorldSpec:
 
     def find_memberships(self) -> dict[int, Membership]:
         """Return the period in which each node counts in the metrics, or {} if the nodes always count."""
-        if self.timeline is None or self.evaluates_server:
+        if self.timeline is None or self.evaluates_server or self.counts_all_nodes:
             return {}
         honest = (node for node in range(self.nodes) if node not in self.adversaries)
         away_s = {node: self.timeline.list_away_times_s(node) for node in honest}

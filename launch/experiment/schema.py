@@ -515,7 +515,8 @@ class RunSettings(Settings):
             the target stays the same, but the report has no final metric for such a job. This key needs
             emulated time. See docs/guides/sweeps.md.
         rules: the release whose rules the run follows. With `0.4.0`, models train with that release's engines
-            and arithmetic, which are slower and round differently. decentral sets this key for older runs.
+            and arithmetic, which are slower and round differently. All nodes count (`evaluate.nodes`), and
+            `predict_with` does not fix the evaluated model. decentral sets this key for older runs.
         legacy_sending: whether to send as version 0.3.0 did. Over TCP, a sender then waits for a receipt
             after every message. Nodes send to the lowest ID first. decentral sets this key for older runs.
         legacy_models: whether a custom algorithm sees its models as in version 0.3.0. With `uses_torch`,
@@ -591,6 +592,9 @@ class EvaluateSettings(Settings):
             node's latest finished round, as in papers on personalization (docs/reference/evaluation.md).
         batch: number of samples that PyTorch evaluates at once. Lower it if an evaluation runs out of memory.
             The default depends on the model (docs/guides/gpu.md).
+        nodes: which nodes count in curves, targets, tuning and stopping. With `present`, a node counts from
+            its first join until an outage without an end. With `all`, every node always counts, which suits
+            availability traces. The default is `present`, or `all` with `run.rules = "0.4.0"`.
     """
 
     samples: Annotated[int, Field(ge=1, examples=[1000])] | None = None
@@ -598,11 +602,12 @@ class EvaluateSettings(Settings):
     scope: Literal["global", "local"] = "global"
     after: Literal["averaging", "training"] = "averaging"
     batch: Annotated[int, Field(ge=1, examples=[64])] | None = None
+    nodes: Literal["present", "all"] | None = None
 
     @model_serializer(mode="wrap")
     def _omit_default(self, serialize: SerializerFunctionWrapHandler) -> Any:
         """Write these keys only if they are used, so that other experiments keep their logs and identity."""
-        omitted = ("after", "averaging"), ("batch", None)
+        omitted = ("after", "averaging"), ("batch", None), ("nodes", None)
         return {key: value for key, value in serialize(self).items() if (key, value) not in omitted}
 
 

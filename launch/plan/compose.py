@@ -51,6 +51,7 @@ from decentral.launch.plan.size_checks import check_graphs, check_nodes
 from decentral.launch.plan.traffic import estimate_matched_traffic
 from decentral.launch.trainers.label_counts import load_label_counts
 from decentral.launch.trainers.sample_selection import partition_samples
+from decentral.membership import counts_all_nodes
 from decentral.mixing import Fragmenter, Mixer, make_aggregating_mixer
 from decentral.network.contacts import Contacts, Path, RadioBandwidths, find_contacts
 from decentral.network.formats.timeline_files import load_timeline_file, read_timeline_file
@@ -210,6 +211,7 @@ def _compose_job(arm: Arm, seed: int, cache: SharedCache | None) -> JobSpec:
         evaluates_server=traits.evaluates_server,
         uses_torch=traits.uses_torch,
         measures_links=traits.measures_links,
+        counts_all_nodes=counts_all_nodes(arm.evaluate.nodes, arm.run.rules),
         public_samples=arm.data.public_samples,
     )
     if isinstance(arm.train.local_steps, tuple):  # The plan and the privacy bound need each node's time.

@@ -20,12 +20,6 @@ def describe_predictions(job: JobSpec, find_calls: Callable[[], frozenset[str] |
     notes = []
     if "server.predict_with" in calls:
         notes.append("server.predict_with has no effect, because this arm is ranked by its nodes' models")
-    if "predict_with" in calls and "predict_with in round 0" in calls:
-        if "predict_with later" not in calls:
-            notes.append(
-                "a node is evaluated with its model of round 0 until it calls predict_with again; call it in "
-                "every round, or once before the loop"
-            )
-        if job.world.evaluates_after_training:
-            notes.append("evaluate.after has no effect, because predict_with chooses the evaluated model")
+    if {"predict_with", "predict_with in the loop"} <= calls and job.world.evaluates_after_training:
+        notes.append("evaluate.after has no effect, because predict_with chooses the evaluated model")
     return notes

@@ -407,6 +407,7 @@ def build_participant(
             evaluates_server=world.evaluates_server,
             round_ns=world.compute.nominal_ns,
             is_real_time=run.clock == "wall",
+            prediction_fixes_model=run.rules != "0.4.0",
         ),
         synchronous=algorithm.synchronous,
         traffic=traffic,
@@ -445,13 +446,15 @@ def _build_layout(workload: Workload) -> ModelLayout:
 def _build_send_rules(workload: Workload, node: int, algorithm: Algorithm, allocate: Allocator) -> SendRules:
     graph = None if workload.is_server(node) else getattr(algorithm, "topology", None)
     find_first_receiver = getattr(graph, "find_first_receiver", None)
+    traits = read_traits(algorithm)
     return SendRules(
         sends_any_time=not is_built_in(type(algorithm)),
-        copies_messages=not read_traits(algorithm).only_reads_messages,
+        copies_messages=not traits.only_reads_messages,
         allocate=allocate,
         staggers_receivers=workload.world.network.staggers_receivers,
         first_receiver=None if find_first_receiver is None else find_first_receiver(node),
         find_link=workload.find_link,
+        keeps_rounds=traits.keeps_rounds and not traits.synchronous,
     )
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from math import inf
 
 from decentral.errors import join_with_and
 from decentral.results.analysis.sweeps import describe_boundary_optima, find_sweep_run, find_tuning_run
+from decentral.results.analysis.target_times import find_crossings, find_target
 from decentral.results.reading.arm_conditions import Conditions, Difference, find_differences
 from decentral.results.reading.code_versions import describe_code_edits
-from decentral.results.reading.run_data import Run
+from decentral.results.reading.run_data import JOB, Run
 from decentral.results.reading.scenarios import describe_unequal_grids
 
 _MAX_NAMED_ARMS = 4
@@ -23,6 +25,7 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
     warnings = [*run.warnings, *describe_code_edits(run.manifest), *describe_unequal_conditions(run)]
     warnings += _describe_legacy_sending(run, for_paper=for_paper)
     warnings += _describe_link_knowledge(run)
+    warnings += _describe_absent_nodes(run, for_paper=for_paper)
     if sweep_run is None:
         return warnings
     if sweep_run is not run:
@@ -32,6 +35,27 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
         edges = ["Some of the best hyperparameters are at the edge of their grid"]
     grids = [f"{line}." for line in (*describe_unequal_grids(sweep_run.resolved), *edges)]
     return warnings + grids
+
+
+def _describe_absent_nodes(run: Run, *, for_paper: bool) -> list[str]:
+    """Return a sentence if jobs count their nodes differently, or met the target before most had joined."""
+    if not run.has_changing_members:
+        return []
+    advice = (
+        "" if for_paper else ' To count all nodes, set evaluate.nodes = "all", or report with --nodes all.'
+    )
+    if any(job.presences != job.memberships for job in run.jobs):
+        return [f"Some jobs count all nodes, and others only the nodes that are present.{advice}"]
+    if (target := find_target(run)) is None:
+        return []
+    times_s = find_crossings(run, target.value).set_index(JOB)["time_s"]
+    for job in run.jobs:
+        time_s = times_s.get((job.arm, job.seed), inf)
+        joined = job.scored - sum(membership.join_s > time_s for _, membership in job.memberships)
+        if job.memberships and 2 * joined <= job.scored:
+            fraction = f"only {joined} of {job.scored} nodes had joined"
+            return [f'"{job.arm}" met the target with seed {job.seed} when {fraction}.{advice}']
+    return []
 
 
 def _describe_link_knowledge(run: Run) -> list[str]:

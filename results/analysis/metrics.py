@@ -142,7 +142,8 @@ def aggregate_nodes(run: Run, rows: pd.DataFrame, by: list[str]) -> pd.DataFrame
     """
     table = _aggregate_rows(run, rows, by)
     if not run.has_changing_members:
-        return table.assign(node_avg_all=np.nan).reset_index()
+        has_absent_nodes = any(job.presences for job in run.jobs)
+        return table.assign(node_avg_all=table["node_avg"] if has_absent_nodes else np.nan).reset_index()
     latest_s = rows.groupby(by, observed=True, sort=True)["time_s"].max()
     counted = _aggregate_rows(run, select_counted_rows(run, rows, by), by, latest_s)
     kept = {name: table[name] for name in ("time_s", "total_bytes", "made_bytes")}

@@ -35,6 +35,7 @@ class View:
     target: float | None = None
     metric: str | None = None
     higher_is_better: bool | None = None
+    nodes: str | None = None
 
     def apply(self, run: Run) -> Run:
         """Return ``run`` with these options, or raise a ``ConfigError`` if an option does not fit it."""
@@ -49,6 +50,8 @@ class View:
             run = replace(run, tuning=_select_arms(tuning, self))
         if self.metric is not None or self.higher_is_better is not None:
             run = _select_metric(run, self.metric or run.metric.name, self.higher_is_better)
+        if self.nodes is not None:
+            run = _count_nodes(run, self.nodes)
         if self.target is not None:
             run = _set_target(run, float(self.target))
         options = (f"{key} = {value!r}" for key, value in vars(self).items() if value != getattr(View(), key))
@@ -92,6 +95,14 @@ def _select_metric(run: Run, name: str, higher_is_better: bool | None) -> Run:
     hide_diverged(metric, evaluations, averages)
     resolved: ResolvedRecord = {**run.resolved, "target": None}
     return replace(run, metric=metric, evaluations=evaluations, averages=averages, resolved=resolved)
+
+
+def _count_nodes(run: Run, nodes: str) -> Run:
+    """Return ``run`` as if its key ``evaluate.nodes`` were ``nodes``."""
+    if nodes not in ("present", "all"):
+        raise ConfigError(format_problem("nodes", nodes, "is unknown", "use present or all"))
+    jobs = (replace(job, memberships=() if nodes == "all" else job.presences) for job in run.jobs)
+    return replace(run, jobs=tuple(jobs))
 
 
 def _set_target(run: Run, target: float) -> Run:

@@ -15,7 +15,7 @@ import pandas as pd
 from decentral import NS_PER_S
 from decentral.errors import format_ranges
 from decentral.files.names import list_files
-from decentral.membership import Membership, find_memberships, list_change_points_ns
+from decentral.membership import Membership, counts_all_nodes, find_memberships, list_change_points_ns
 from decentral.network.links import MAX_RECORDED_TRANSFERS
 from decentral.results.reading.evaluations import align_evaluations
 from decentral.results.reading.event_table import EventTable
@@ -91,7 +91,7 @@ class JobReader:
         surviving_logs = {node: log for node, log in logs.items() if node not in lost}
         self._add_evaluations(job, "evaluation", list(surviving_logs.values()))
         limit_s = settings.get("run", {}).get("time_limit_s")
-        job = replace(job, memberships=tuple(_find_memberships(surviving_logs, limit_s).items()))
+        job = _with_memberships(job, _find_memberships(surviving_logs, limit_s), settings)
         self._add_due_times(job, logs, limit_s)
         for log in map(self._read, job_folder.glob("metrics.jsonl")):
             if not job.evaluates_server:
@@ -140,9 +140,7 @@ class JobReader:
         """Record the evaluation times that the curves of ``job`` need even if no node has logged them."""
         times_s = self._intervals_s.setdefault(job.arm, set())
         for step_s in {log.header["test_every_s"] for log in logs.values() if "test_every_s" in log.header}:
-            points_ns = list_change_points_ns(
-                dict(job.memberships).values(), round(step_s * NS_PER_S), limit_s
-            )
+            points_ns = list_change_points_ns(dict(job.presences).values(), round(step_s * NS_PER_S), limit_s)
             times_s.update([step_s, *(at_ns / NS_PER_S for at_ns in points_ns)])
 
     def _add_evaluated_server(
@@ -277,6 +275,15 @@ def _find_memberships(logs: Mapping[int, Log], limit_s: float | None) -> dict[in
         for node, membership in find_memberships(away_s, limit_s).items()
         if membership.join_s > 0 or membership.leave_s <= last_s
     }
+
+
+def _with_memberships(job: Job, periods: Mapping[int, Membership], settings: Mapping[str, Any]) -> Job:
+    """Return ``job`` with the ``periods`` of its nodes, which count unless ``settings`` count all nodes."""
+    presences = tuple(periods.items())
+    counts_all = counts_all_nodes(
+        settings.get("evaluate", {}).get("nodes"), settings.get("run", {}).get("rules")
+    )
+    return replace(job, presences=presences, memberships=() if counts_all else presences)
 
 
 def _with_central_training(rounds: Sequence[Event], server: Log) -> list[Event]:

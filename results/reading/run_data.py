@@ -97,6 +97,8 @@ class Job:
         evaluates_server: whether only the job's server is evaluated. The server has the number ``nodes``.
         origin: in a combined run, the job's run folder and the name of its arm there. ``folder`` is absolute.
         memberships: each evaluated node that joins late or leaves for good, with the period when it counts.
+            It is empty if all nodes always count.
+        presences: the same periods, even if all nodes always count.
         read_links: whether a node or the server has called ``node.link``.
     """
 
@@ -122,6 +124,7 @@ class Job:
     model_bytes: int = 0
     memberships: tuple[tuple[int, Membership], ...] = ()
     read_links: bool = False
+    presences: tuple[tuple[int, Membership], ...] = ()
 
     @property
     def living(self) -> int:

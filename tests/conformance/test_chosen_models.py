@@ -1,5 +1,7 @@
 """Which model a prediction gets, who averages running statistics, and how a saved model is loaded."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 import torch
@@ -11,12 +13,15 @@ from decentral.launch.plan.algorithm_trial import try_algorithm
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.plan.prediction_notes import describe_predictions
 from decentral.node.tensors import fill_tensors
+from decentral.training import frozen_guard
+from decentral.training.flat_model import FlatModel
 from decentral.training.interfaces import FinalModel
 from tests.support import feature_parts
-from tests.support.harness import arm, run, run_for_outcome
+from tests.support.harness import arm, events, run
 from tests.support.resumed_runs import assert_resume_is_identical
 
 MODULE = feature_parts.__name__
+FEDAVG = arm(algorithm={"name": "fedavg"}).algorithm
 
 
 def make_arm(algorithm, task="PLAIN", settings=None, data=None, **tables):
@@ -54,7 +59,7 @@ def test_a_resume_keeps_the_model_of_a_prediction(tmp_path, monkeypatch):
     [
         ({}, "averaging", None),
         ({"clients": 1}, "averaging", "the clients' calls of predict_with have no effect"),
-        ({"every": 1000}, "averaging", "a node is evaluated with its model of round 0"),
+        ({"every": 1000}, "averaging", None),
         ({}, "training", "evaluate.after has no effect"),
     ],
 )
@@ -132,22 +137,66 @@ def test_a_server_predicts_with_the_averaged_statistics(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("every", "warns"), [(3, False), (1000, True)])
-def test_a_single_prediction_in_the_loop_gets_a_warning(every, warns, tmp_path, capfd):
+@pytest.mark.parametrize(("every", "warns"), [(1, False), (3, False), (1000, True)])
+def test_two_rounds_after_the_last_prediction_get_a_warning(every, warns, tmp_path, capfd):
     run_experiment(tmp_path, "FineTuned", "PLAIN", every=every)
-    assert ("called only once" in "".join(capfd.readouterr())) == warns
+    assert ("two further rounds" in "".join(capfd.readouterr())) == warns
 
 
-@pytest.mark.parametrize("factor", [1.0, 0.5])
-def test_a_function_must_not_change_frozen_weights(factor, tmp_path):
-    model = {"model": f"{MODULE}:make_partly_frozen"}
-    scaling = arm(
-        nodes=2,
-        topology=None,
-        fragments={"count": 1},
-        algorithm={"name": f"{MODULE}:Scaling", "settings": {"factor": factor}},
-        data={"name": "digits", "settings": model, "partition": {"name": "iid"}},
-        train={"lr": 0.1, "batch": 16, "local_steps": 1, "compile": False},
+@pytest.mark.parametrize(("rounds", "is_outdated"), [(5, False), (6, True)])
+def test_repeated_predictions_can_be_outdated_too(rounds, is_outdated, tmp_path):
+    """The calls are in rounds 0 and 3."""
+    result = run(make_arm("FineTuned", settings={"every": 3}, run={"max_rounds": rounds}), tmp_path)
+    assert ("outdated_prediction" in events(tmp_path / "nodes" / "000.jsonl")[-1]) == is_outdated
+    assert result.column("round", "round")[0][-1] == rounds
+
+
+def test_the_rules_of_an_earlier_release_evaluate_the_model_after_the_latest_averaging(tmp_path):
+    limits = {"max_rounds": 4, "test_after": 1, "rules": "0.4.0"}
+    predicting = run(make_arm("FineTuned", settings={"every": 1000}, run=limits), tmp_path / "predicting")
+    plain = run(
+        make_arm("FineTuned", run=limits).model_copy(update={"algorithm": FEDAVG}), tmp_path / "plain"
     )
-    cause = run_for_outcome(scaling, tmp_path).cause
-    assert cause is None if factor == 1 else "changes the frozen parameter model.1.weight" in cause
+    losses = [each.column("evaluation", "test_loss")[0] for each in (predicting, plain)]
+    assert losses[0] == pytest.approx(losses[1], rel=1e-5)
+    assert "outdated_prediction" not in events(tmp_path / "predicting" / "nodes" / "000.jsonl")[-1]
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize("change", ["none", "in place", "data", "new data", "unfrozen"])
+def test_changes_of_frozen_weights_are_undone_or_refused(change, is_large, monkeypatch):
+    if is_large:
+        monkeypatch.setattr(frozen_guard, "MAX_COPIED_BYTES", 0)
+    model = FlatModel(feature_parts.make_partly_frozen, (("2.weight", (10, 4)), ("2.bias", (10,))))
+    weight = model.module[1].weight
+    original = weight.detach().clone()
+    changes = {
+        "none": lambda: weight.requires_grad_(True),
+        "in place": lambda: weight[0, 1].add_(1),
+        "data": lambda: weight.data.mul_(0.5),
+        "new data": lambda: setattr(weight, "data", weight.data * 0.5),
+        "unfrozen": lambda: weight.requires_grad_(True).data[0, 1].add_(1),
+    }
+    is_refused = is_large and change not in ("none", "new data")
+    expectation = (
+        pytest.raises(RunFailed, match=r"frozen parameter model\.1\.weight") if is_refused else nullcontext()
+    )
+    with expectation, frozen_guard.get_frozen_guard(model).undo_changes():
+        changes[change]()
+    assert is_refused or weight.equal(original)
+
+
+def test_a_change_of_frozen_weights_reaches_no_other_node_or_batch(tmp_path):
+    def evaluate(batch):
+        scaling = arm(
+            nodes=2,
+            topology=None,
+            fragments={"count": 1},
+            algorithm={"name": f"{MODULE}:Scaling", "settings": {"factor": 0.5}},
+            data={"name": "digits", "settings": {"model": f"{MODULE}:make_partly_frozen"}},
+            train={"lr": 0.1, "batch": 16, "local_steps": 1, "compile": False},
+            evaluate={"batch": batch},
+        )
+        return np.array(run(scaling, tmp_path / str(batch)).column("evaluation", "test_loss"))
+
+    assert evaluate(50) == pytest.approx(evaluate(1000), rel=1e-5)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from math import inf, nan
 from pathlib import Path
 from statistics import fmean, pstdev
@@ -12,6 +13,8 @@ import pandas as pd
 import pytest
 
 import decentral as dc
+from decentral.files.old_settings import upgrade_arm
+from decentral.membership import counts_all_nodes
 from decentral.results.analysis.compare import collect_final_metrics, summarize_jobs
 from decentral.results.analysis.metrics import aggregate_by_time, aggregate_evaluations
 from decentral.results.analysis.target_times import find_crossings, trace_mean_curves
@@ -178,3 +181,41 @@ def test_divshare_reaches_the_target_with_its_remaining_nodes(tmp_path: Path) ->
     assert seeds["time_to_target"].tolist() == [20, 18, 18]
     assert seeds["node_avg_all"].mean() == pytest.approx(0.7625, abs=0.002)
     assert "from its first join" in (departed.folder / "report.html").read_text(encoding="utf-8")
+
+
+LATE_MAJORITY = [{"nodes": [0, 1, 2, 3], "until_s": 12.0, "away": True}]
+EVERY_NODE = dict.fromkeys(range(6), (0, inf))
+
+
+def find_time_s(results: Any, periods: dict[int, Any], target: float) -> float:
+    return next(time_s for time_s in range(0, 20, 2) if compute_mean(results, time_s, periods) <= target)
+
+
+def test_a_key_the_old_rules_and_a_view_count_all_nodes(tmp_path: Path) -> None:
+    present = run_experiment(tmp_path, LATE_MAJORITY, **DIVSHARE)
+    target = compute_mean(present, 16, EVERY_NODE) + 1e-9
+    early_s = find_time_s(present, {4: (0, inf), 5: (0, inf)}, target)
+    late_s = find_time_s(present, EVERY_NODE, target)
+    assert early_s < 12 < late_s
+    present = present.view(target=target)
+    assert present.summary["time_to_target"].item() == early_s
+    assert "when only 2 of 6 nodes had joined" in summarize_for_terminal(present.logs)[2]
+    run = partial(run_experiment, tmp_path, LATE_MAJORITY, target=target, **DIVSHARE)
+    for counted in (
+        present.view(nodes="all"),
+        run(evaluate={"nodes": "all"}),
+        run(evaluate={"nodes": "all"}, run={"stop_at_target": True}),
+        run(run={"rules": "0.4.0"}),
+    ):
+        assert counted.summary["time_to_target"].item() == late_s
+        assert "joined" not in summarize_for_terminal(counted.logs)[2]
+    assert run(evaluate={"nodes": "all"}).view(nodes="present").summary["time_to_target"].item() == early_s
+
+
+@pytest.mark.parametrize(("period", "counts_all"), [({"path": "phones.txt"}, True), ({"away": True}, False)])
+def test_a_run_of_an_earlier_release_counts_all_nodes_if_it_has_a_trace(
+    period: Any, counts_all: bool
+) -> None:
+    arm: dict[str, Any] = {"run": {}, "evaluate": {}, "timeline": [period]}
+    upgrade_arm(arm)
+    assert counts_all_nodes(arm["evaluate"].get("nodes"), arm["run"]["rules"]) == counts_all

@@ -302,6 +302,20 @@ def varied_mosaic(maps: str = "", growth: int = 0, dtype: str = "", importance: 
     return x
 
 
+def mosaic_with_losses(arrived: set[tuple[int, int, int, int]]) -> Array:
+    """Mosaic in which a node uses only the ``arrived`` messages, given as (round, fragment, sender, node)."""
+    x = _start()
+    parts = np.array_split(make_stream("fragments", SEED).permutation(INITIAL.size), FRAGMENTS)
+    for t in range(ROUNDS):
+        _train(x, t)
+        sent = x.copy()
+        for i in range(NODES):
+            for k, part in enumerate(parts):
+                senders = [j for j in range(NODES) if (t, k, j, i) in arrived]
+                x[i, part] = sent[[i, *senders]][:, part].mean(axis=0)
+    return x
+
+
 def divshare_measured(recipients: int, preference: float) -> Array:
     """Simulate the links of ``divshare_most_changed``, and draw recipients by their measured speeds."""
     x = _start()

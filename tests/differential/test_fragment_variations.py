@@ -70,7 +70,8 @@ def test_the_loops_of_the_guide_are_the_built_in_algorithms(name, tmp_path, monk
 @pytest.mark.slow
 def test_the_changes_that_the_guide_shows_work_in_its_loop(tmp_path, monkeypatch):
     guide = (ROOT / "docs/guides/fragments.md").read_text(encoding="utf-8")
-    loops, layers, growing, keep_head, encode, decode = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
+    blocks = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
+    loops, layers, growing, keep_head, encode, decode, _ = blocks
     choose = "        fragments = node.fragments(self.fragmenter)\n"
     update = "            node.update(average, node.inqueue.take_latest(), fragments)\n"
     receive = "            received = node.inqueue.take_latest()\n"

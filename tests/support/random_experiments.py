@@ -99,7 +99,7 @@ NOT_GENERATED = {
     "is meant for GPUs": "train.device train.together evaluate.batch",
     "is fixed by the comparisons": "checkpoint.every run.save_models",
     "is compared with plain PyTorch in test_threads.py": "train.threads",
-    "is compared with a full job in test_stop_at_target.py": "run.stop_at_target",
+    "is compared with a full job in test_stop_at_target.py": "run.stop_at_target evaluate.nodes",
 }
 """The keys, and the components as ``table:name``, that are left out, by reason."""
 EXCUSED = {key for keys in NOT_GENERATED.values() for key in keys.split()}

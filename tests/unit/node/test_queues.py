@@ -120,7 +120,8 @@ class LatestMachine(InQueueMachine):
 
     @rule()
     def take_all(self) -> None:
-        assert self.queue.take_round(0) == []
+        with pytest.raises(RunFailed, match="keeps_rounds"):
+            self.queue.take_round(0)
         self.take(self.queue.take_latest(), self.model)
 
 
