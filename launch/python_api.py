@@ -6,7 +6,7 @@ import sys
 import threading
 import tomllib
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from itertools import count
 from os import PathLike
@@ -181,6 +181,7 @@ def run(
         text = _format_experiment(experiment) if isinstance(experiment, Mapping) else None
         files = _find_class_files([experiment, set])
         _forget_task_inspections()
+        seeds = _convert_seeds(seeds)
         study = load_study_file(path, overrides, seeds, source=text, module_folder=path.parent, reimport=True)
         _check_class_files(files)
         arms = [arms] if isinstance(arms, str) else arms
@@ -239,6 +240,16 @@ def run(
 
 def _format_experiment(experiment: Mapping[str, Any]) -> str:
     return "".join(f"{line}\n" for line in format_entries(_convert(experiment)))
+
+
+def _convert_seeds(seeds: Any) -> list[Any] | None:
+    """Return the argument ``seeds``, which may be any sequence or a NumPy array, as a list."""
+    if seeds is None:
+        return None
+    if isinstance(seeds, str) or not isinstance(seeds, Iterable):
+        advice = "write for example seeds=[3] for one seed, or seeds=[1, 2, 3] for three"
+        raise ConfigError(format_problem("seeds", _convert(seeds), "must be a list of seeds", advice))
+    return [*map(_convert, seeds)]
 
 
 def _check_spread(spread: str, hosts: str | Path | None) -> None:

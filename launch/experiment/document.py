@@ -9,8 +9,9 @@ import tomllib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import reduce
 from pathlib import Path
-from typing import Any, TypeVar, get_args
+from typing import Any, Literal, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
@@ -37,6 +38,7 @@ from decentral.launch.experiment.schema import (
     MAX_NAME_LENGTH,
     PER_NODE_KEYS,
     Arm,
+    ArmHeader,
     Draft,
     Header,
     split_sweep_keys,
@@ -45,6 +47,7 @@ from decentral.launch.experiment.schema import (
 
 T = TypeVar("T", bound=BaseModel)
 Table = dict[str, Any]
+Origin = Literal["inherited", "file", "option"]
 
 _COMPONENT_TABLES = {*COMPONENT_KEYS.values(), "train.optimizer", "train.schedule", "adversaries.attack"}
 _NON_COMPONENT_KEYS = {"data": ("partition", "validation", "public_samples")}
@@ -58,6 +61,10 @@ _MAX_PROBLEMS = 100
 """Maximum number of problems reported per table. Each problem costs a search for similar keys."""
 _KEY = r"(?:[A-Za-z0-9_-]+|\"[^\"\\]*\"|'[^']*')"
 _ASSIGNMENT = re.compile(rf"\s*({_KEY}(?:\.{_KEY})*)\s*=(.*)", re.DOTALL)
+_UNQUOTED_ARM = re.compile(rf"\A\s*arm\.([^\"'\\]+?)\.(?=({'|'.join(Arm.model_fields)}|sweep)\b)")
+"""The start of an option such as ``arm.No feedback.train.lr=0.1``."""
+_RENAMED_KEYS = {"timeline.offline": "away"}
+"""Keys that users expect, with the keys that exist instead."""
 
 
 class InvalidDraft(ConfigError):
@@ -86,18 +93,50 @@ class Override:
     arm: str | None = None
 
 
+@dataclass(frozen=True, kw_only=True)
+class ArmSources:
+    """The tables from which the settings of one arm come.
+
+    Attributes:
+        top, arm, options: the top level, the arm's own table and its options, in order of precedence.
+        written_top: the part of ``top`` that the file has not inherited with ``like``.
+        written_sweep: the file's own ``[sweep]``, or None if it has none.
+        own_sweep, option_sweeps: the sweep of the arm's table, and the sweep of each option.
+        is_inherited: whether the file has inherited the arm with ``like``.
+    """
+
+    top: Table
+    arm: Table
+    options: Sequence[Table]
+    written_top: Table
+    written_sweep: Table | None
+    own_sweep: Table
+    option_sweeps: Sequence[Table]
+    is_inherited: bool
+
+    def find_sweep_origin(self, line: str) -> Origin:
+        """Return where the values of the arm's sweep entry ``line`` come from."""
+        if any(line in sweep for sweep in self.option_sweeps):
+            return "option"
+        is_inherited = self.is_inherited if line in self.own_sweep else self.written_sweep is None
+        return "inherited" if is_inherited else "file"
+
+    def merge_written(self) -> Table:
+        """Return the settings that the file itself gives this arm."""
+        return self.written_top if self.is_inherited else merge_tables(self.written_top, self.arm)
+
+
 def parse_override(text: str) -> Override:
     """Parse a ``--set`` option of the form ``key.path=value``.
 
     The value is parsed as TOML. If that fails, it is taken as a plain string.
 
-    ``arm.NAME.key.path=value`` applies to one arm only. A name with characters other than letters, digits,
-    ``_`` and ``-`` must be quoted as in TOML.
+    ``arm.NAME.key.path=value`` applies to one arm only. The name may be quoted as in TOML.
 
     Raises:
         ConfigError: ``text`` does not have this form, or exceeds a limit.
     """
-    match = _ASSIGNMENT.fullmatch(text)
+    match = _ASSIGNMENT.fullmatch(text) or _ASSIGNMENT.fullmatch(_UNQUOTED_ARM.sub(r'arm."\1".', text))
     if match is None:
         advice = "write for example train.lr=0.05"
         raise ConfigError(format_problem("--set", text, "must have the form key.path=value", advice))
@@ -150,13 +189,13 @@ def merge_tables(base: Mapping[str, Any], override: Mapping[str, Any], path: str
             result.pop(other, None)
     for key, value in override.items():
         child_path = f"{path}.{key}" if path else key
-        old, new = _expand_shorthand(result.get(key), child_path), _expand_shorthand(value, child_path)
+        old, new = expand_shorthand(result.get(key), child_path), expand_shorthand(value, child_path)
         mergeable = isinstance(old, Mapping) and isinstance(new, Mapping)
         result[key] = merge_tables(old, new, child_path) if mergeable else value
     return result
 
 
-def _expand_shorthand(value: Any, path: str) -> Any:
+def expand_shorthand(value: Any, path: str) -> Any:
     """Expand a setting such as ``algorithm = "dpsgd"`` to its long form, the table ``{"name": "dpsgd"}``.
 
     ``path`` is the setting's dotted key. The values of keys that have no such shorthand are returned
@@ -338,6 +377,8 @@ def _suggest_key(key: str, fields: Iterable[str], *, everywhere: bool) -> str:
     ``key``, and then in all tables if ``everywhere`` is true. If no name is similar, the advice lists the
     valid keys of the table that contains ``key``.
     """
+    if (existing := _RENAMED_KEYS.get(re.sub(r"\[\d+\]", "", key))) is not None:
+        return f"did you mean {existing}?"
     table, _, name = key.rpartition(".")
     siblings = [path for path in fields if path.rpartition(".")[0] == table]
     for paths, cutoff in ((siblings, 0.65), (fields if everywhere else (), 0.85)):
@@ -386,7 +427,8 @@ def read_experiment(
             all problems at once.
     """
     source = _read_source(path) if source is None else source
-    document = _inherit_from_built_in(parse_config_text("experiment", path, source))
+    written = parse_config_text("experiment", path, source)
+    document = _inherit_from_built_in(written)
     problems: list[str] = []
     changes: list[Override] = []
     if small:
@@ -402,7 +444,7 @@ def read_experiment(
     if seeds is not None:
         check_job_count("seeds", seeds[:30], 1, len(seeds))
         changes.append(Override({"seeds": list(seeds)}))
-    return _build_draft(document, changes, problems, source)
+    return _build_draft(document, written, changes, problems, source)
 
 
 def _inherit_from_built_in(document: Table) -> Table:
@@ -427,7 +469,7 @@ def _inherit_from_built_in(document: Table) -> Table:
 
 def _names_graph(table: Table) -> bool:
     """Return whether ``table`` selects a graph, and does not merely change a setting such as the degree."""
-    topology = _expand_shorthand(table.get("topology"), "topology")
+    topology = expand_shorthand(table.get("topology"), "topology")
     return isinstance(topology, Mapping) and "name" in topology
 
 
@@ -495,11 +537,13 @@ def parse_config_text(label: str, path: Path, text: str) -> Table:
     raise ConfigError(format_problem(label, path, problem, advice))
 
 
-def _build_draft(document: Table, changes: list[Override], problems: list[str], source: str) -> Draft:
+def _build_draft(
+    document: Table, written: Table, changes: list[Override], problems: list[str], source: str
+) -> Draft:
     """Turn the parsed experiment file ``document`` into validated arms.
 
     The ``--set`` options in ``changes`` are applied first, and each arm inherits the file's top-level
-    settings.
+    settings. ``written`` is the part of ``document`` that the file has not inherited with ``like``.
     """
     global_overrides = [_flatten_sweep(change.table) for change in changes if change.arm is None]
     top = document = _flatten_sweep(document)
@@ -513,27 +557,29 @@ def _build_draft(document: Table, changes: list[Override], problems: list[str], 
     problems += header_problems
     if header is None and any(text.startswith("sweep") for text in problems):
         raise ConfigError(problems)  # the invalid sweep may hold keys that the arms lack
-    merged_tables: list[Table] = []
     arm_tables = _arm_tables(document.get("arm", []), problems) or [{"name": _default_arm_name(top)}]
     seeds = (1,) if header is None else header.seeds
     key, value = ("seeds", seeds) if len(seeds) > len(arm_tables) else ("arm", arm_tables)
     check_job_count(key, value, len(arm_tables), len(seeds))
     without_graph = _remove_no_graph(arm_tables)
-    for arm_table in arm_tables:
-        table = merge_tables(_inherited_entries(document), arm_table)
-        for change in global_overrides:
-            table = merge_tables(table, _inherited_entries(change))
-        merged_tables.append(table)
+    options = [*map(_inherited_entries, global_overrides)]
+    merged_tables = [
+        reduce(merge_tables, [arm, *options], _inherited_entries(document)) for arm in arm_tables
+    ]
     _apply_arm_overrides(merged_tables, changes, problems)
     shared = top.get("sweep", {}) if header is None else header.sweep  # An invalid sweep was refused above.
     sweeps: list[Table] = []
     own_entries: list[tuple[str, ...]] = []
+    sources: list[ArmSources] = []
     for arm_table, table in zip(arm_tables, merged_tables, strict=True):
         table.pop("sweep", None)
-        sweep, entries = _resolve_arm_sweep(arm_table, shared, changes, problems)
+        own_options = [each.table for each in changes if each.arm and each.arm == arm_table.get("name")]
+        sources.append(_collect_sources(document, written, arm_table, [*global_overrides, *own_options]))
+        sweep, entries = _resolve_arm_sweep(arm_table, shared, changes, problems, sources[-1])
         sweeps.append(sweep)
         own_entries.append(entries)
-    swept = _unite_sweeps(sweeps, problems)
+    _unite_sweeps(sweeps, problems)
+    swept = _unite_sweeps([*map(select_varied_entries, sweeps)], [])
     unswept_tables = tuple(merged_tables)
     merged_tables = list(map(merge_tables, merged_tables, map(_first_sweep_values, sweeps)))
     arms: list[Arm] = []
@@ -563,9 +609,23 @@ def _build_draft(document: Table, changes: list[Override], problems: list[str], 
         arms=tuple(arms),
         source=source,
         sharing=sharing,
-        tables=unswept_tables if swept else (),
+        tables=unswept_tables,
+        sources=tuple(sources),
         sweeps=tuple(sweeps),
         own_entries=tuple(own_entries),
+    )
+
+
+def _collect_sources(document: Table, written: Table, arm: Table, options: Sequence[Table]) -> ArmSources:
+    return ArmSources(
+        top=_inherited_entries(document),
+        arm=_inherited_entries(arm),
+        options=[*map(_inherited_entries, options)],
+        written_top=_inherited_entries(written),
+        written_sweep=_flatten_sweep(written).get("sweep"),
+        own_sweep=_flatten_sweep(arm).get("sweep", {}),
+        option_sweeps=[_flatten_sweep(each).get("sweep", {}) for each in options],
+        is_inherited="arm" in document and "arm" not in written,
     )
 
 
@@ -588,11 +648,11 @@ def arm_labels(arms: Sequence[Table]) -> list[str]:
 # Sweeps
 
 
-def _look_up(table: Mapping[str, Any], key: str) -> Any:
+def look_up(table: Mapping[str, Any], key: str) -> Any:
     """Return the value of the dotted ``key`` in ``table``, or None if the key is not set."""
     current, path = table, ""
     for segment in key.split("."):
-        current = _expand_shorthand(current, path)
+        current = expand_shorthand(current, path)
         if not isinstance(current, Mapping) or segment not in current:
             return None
         current, path = current[segment], f"{path}.{segment}".lstrip(".")
@@ -625,7 +685,7 @@ def _narrow_sweep(sweep: Table, override: Table) -> tuple[Table, Table]:
     narrowed = {}
     for line, rows in sweep.items():
         keys = split_sweep_keys(line)
-        fixed = [_look_up(override, key) for key in keys]
+        fixed = [look_up(override, key) for key in keys]
         if all(value is None for value in fixed):
             narrowed[line] = rows
         elif len(keys) > 1:
@@ -645,12 +705,18 @@ def _agrees(row: Any, fixed: Sequence[Any]) -> bool:
     return all(wanted in (None, value) for value, wanted in zip(row, fixed, strict=True))
 
 
+def select_varied_entries(sweep: Table) -> Table:
+    """Return the entries of an arm's ``sweep`` with several values. The others hold the arm at one value."""
+    return {line: rows for line, rows in sweep.items() if len(rows) > 1}
+
+
 def _resolve_arm_sweep(
-    arm_table: Table, shared: Table, changes: Sequence[Override], problems: list[str]
+    arm_table: Table, shared: Table, changes: Sequence[Override], problems: list[str], origins: ArmSources
 ) -> tuple[Table, tuple[str, ...]]:
     """Return the sweep of one arm, and the entries that the arm does not inherit from the ``shared`` sweep.
 
-    An override in ``changes`` that sets or sweeps a key replaces the arm's own values for that key.
+    An override in ``changes`` that sets or sweeps a key replaces the arm's own values for that key. An entry
+    keeps only one value if an override of this arm sets it, or if the file sets it and ``like`` sweeps it.
     Conflicting settings are added to ``problems``.
 
     Raises:
@@ -665,20 +731,37 @@ def _resolve_arm_sweep(
             sources.append(("--set", change.table))
             replaced = _flatten_sweep(change.table).get("sweep", {})
             for line in list(own):
-                if line in replaced or _look_up(change.table, line) is not None:
+                if line in replaced or look_up(change.table, line) is not None:
                     del own[line]
+    held_rows: Table = {}
     for change in changes:
         if change.arm is not None and change.arm == arm_table.get("name"):
             sources.append((f"--set of {label}", change.table))
-            own |= _read_own_sweep(label, change.table, problems)
-            for line in list(own):
-                if _look_up(change.table, line) is not None:
-                    del own[line]
-                    inherited.pop(line, None)
+            grids = _read_own_sweep(label, change.table, problems)
+            own |= grids
+            held_rows = {line: rows for line, rows in held_rows.items() if line not in grids}
+            for line, rows in (inherited | own).items():
+                if (held := _hold(line, held_rows.get(line, rows), change.table)) is not None:
+                    held_rows[line] = held
     sweep = inherited | own
-    problems += _find_sweep_conflicts(sweep, sources)
+    for line in sweep.keys() - held_rows.keys():
+        is_single = len(split_sweep_keys(line)) == 1
+        if is_single and origins.find_sweep_origin(line) == "inherited":
+            held_rows[line] = _hold(line, sweep[line], origins.merge_written()) or sweep[line]
+    unheld = {line: rows for line, rows in sweep.items() if "," in line or len(held_rows.get(line, rows)) > 1}
+    problems += _find_sweep_conflicts(unheld, sources)
     problems += _find_replaced_compute_times(sweep, sources)
-    return sweep, tuple(own)
+    return sweep | held_rows, tuple(own)
+
+
+def _hold(line: str, rows: list[Any], table: Table) -> list[Any] | None:
+    """Return what is left of the sweep entry ``line = rows`` if ``table`` wins, or None if it stays."""
+    fixed = [look_up(table, key) for key in split_sweep_keys(line)]
+    if len(fixed) > 1:
+        kept = [row for row in rows if _agrees(row, fixed)]
+        return kept if 0 < len(kept) < len(rows) else None
+    is_complete = not isinstance(fixed[0], Mapping) or "name" in fixed[0]
+    return fixed if fixed[0] is not None and is_complete else None
 
 
 def _read_own_sweep(label: str, table: Table, problems: Sequence[str]) -> Table:
@@ -693,7 +776,7 @@ def _read_own_sweep(label: str, table: Table, problems: Sequence[str]) -> Table:
         is_scenario,  # Remote hosts import this module, but lack results/.
     )
 
-    header, errors = validate_table(Header, {"name": "arm", "sweep": _flatten_sweep(table)["sweep"]})
+    header, errors = validate_table(ArmHeader, {"name": "arm", "sweep": _flatten_sweep(table)["sweep"]})
     sweep = {} if header is None else header.sweep
     for line in filter(is_scenario, sweep):
         expectation = "an arm can sweep only hyperparameters, such as train.lr"
@@ -757,7 +840,7 @@ def _find_sweep_conflicts(sweep: Mapping[str, Any], sources: Sequence[tuple[str,
         for index, key in enumerate(keys):
             swept_values = [value[index] for value in values] if len(keys) > 1 else values
             for label, table in sources:
-                if (value := _look_up(table, key)) is not None and value not in swept_values:
+                if (value := look_up(table, key)) is not None and value not in swept_values:
                     expectation = (
                         f"this value is not among the values {format_toml_value(swept_values)} that [sweep] "
                         "lists for this key"
@@ -775,7 +858,7 @@ def _find_replaced_compute_times(
         yield "[sweep] has both compute.time_per_step and compute.time_per_round; remove one of the two"
     for key, other in _EXCLUSIVE_KEYS["compute"].items():
         for label, table in sources:
-            if f"compute.{other}" in swept and (value := _look_up(table, f"compute.{key}")) is not None:
+            if f"compute.{other}" in swept and (value := look_up(table, f"compute.{key}")) is not None:
                 expectation = f"compute.{other} in [sweep] would replace this setting"
                 problem = format_problem(f"compute.{key}", value, expectation, "remove one of the two")
                 yield f"{label}: {problem}"

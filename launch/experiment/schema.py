@@ -35,6 +35,7 @@ from decentral.files.run_records import (
 )
 from decentral.launch.experiment.limits import MAX_EPOCHS, MAX_LOCAL_STEPS, MAX_SEED
 from decentral.network.timeline import Period
+from decentral.notes import Note
 from decentral.training.interfaces import Sgd, TorchClass
 
 Kind: TypeAlias = Literal["algorithm", "topology", "mix", "task", "partition", "network", "mobility"]
@@ -138,10 +139,10 @@ def check_init(text: str) -> str:
     raise validation_error(expectation, 'use for example "common"')
 
 
-def check_sweep(sweep: dict[str, Any]) -> dict[str, Any]:
+def check_sweep(sweep: dict[str, Any], *, min_values: int = 2) -> dict[str, Any]:
     """Validate and return the ``[sweep]`` table.
 
-    Each entry maps a key to a list of at least two distinct values, as in ``"train.lr" = [0.01, 0.1]``. An
+    Each entry maps a key to a list of distinct values, as in ``"train.lr" = [0.01, 0.1]``. An
     entry may also vary several keys together, as in ``"train.lr, train.batch" = [[0.1, 8], [0.4, 32]]``.
     """
     seen_keys = set[str]()
@@ -150,7 +151,7 @@ def check_sweep(sweep: dict[str, Any]) -> dict[str, Any]:
         example = "[0.01, 0.1]" if len(keys) == 1 else "[[0.1, 8], [0.4, 32]]"
         if not isinstance(values, list):
             raise validation_error("must be a list of values", f'write "{line}" = {example}', line, values)
-        if len(values) < 2:
+        if len(values) < min_values:
             advice = "add a value, or move the key out of [sweep] and give it a single value"
             raise validation_error(
                 f"a sweep needs at least 2 values, but this list has {len(values)}", advice, line, values
@@ -1009,7 +1010,8 @@ class Header(Settings):
         description: a description of the experiment, shown in the report.
         like: the name of a built-in experiment to inherit from. Every key that your file does not set comes
             from the built-in experiment. If your file has arms, they replace all inherited arms. If your file
-            has a sweep, it replaces the whole inherited sweep.
+            has a sweep, it replaces the whole inherited sweep. A value in your file replaces an inherited
+            grid of that single key (docs/reference/sweep-rules.md).
         seeds: random seeds. Every arm runs once with each seed.
         target: the value of the primary metric (such as accuracy) that the arms try to reach. The report
             shows when each arm reaches the target. Choose the target before you look at any results.
@@ -1032,19 +1034,27 @@ class Header(Settings):
     small: Annotated[dict[str, Any], Field(examples=[{"train": {"local_steps": 8}}])] = {}
 
 
+class ArmHeader(Header):
+    """The header with an arm's own sweep, in which an entry with one value holds the arm at that value."""
+
+    sweep: Annotated[dict[str, Any], AfterValidator(lambda sweep: check_sweep(sweep, min_values=1))] = {}
+
+
 class Experiment(Header):
     """A validated experiment whose sweep has been expanded into one arm per combination of values.
 
     Every arm runs once per seed. ``source`` is the text of the experiment file. ``variants`` records, for
     each generated arm, the original arm in the file and the values that the sweep gave it. ``sweep`` has the
     values of all arms together. ``ignored_topologies`` names the top-level graph for each arm of the file
-    that could use this graph, but runs without it and does not say so.
+    that could use this graph, but runs without it and does not say so. ``remarks`` has the notes about
+    values that the user has written, each with the arms of the file that it concerns.
     """
 
     arms: tuple[Arm, ...]
     source: str = ""
     variants: dict[str, Variant] = {}
     ignored_topologies: dict[str, str] = {}
+    remarks: Annotated[tuple[tuple[Note, frozenset[str]], ...], Field(exclude=True)] = ()
 
     def resolved(self) -> ResolvedRecord:
         """Return all settings, including defaults, as a JSON-serializable dictionary."""
@@ -1066,8 +1076,10 @@ class Draft(Header):
     sharing: tuple[str, ...]
     """Names of the arms that set no topology themselves, and so inherit the top-level one, if any."""
     tables: tuple[dict[str, Any], ...]
-    """The raw table of each arm, to which swept values are applied. Empty if there is no sweep."""
+    """The raw table of each arm, to which swept values are applied."""
     sweeps: tuple[dict[str, Any], ...] = ()
     """The sweep of each arm, with the entries that it inherits. ``sweep`` is the union of these sweeps."""
     own_entries: tuple[tuple[str, ...], ...] = ()
     """For each arm, the entries of its sweep that it does not inherit."""
+    sources: tuple[Any, ...] = ()
+    """The ``ArmSources`` of each arm."""

@@ -19,7 +19,13 @@ from decentral.errors import (
 )
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.algorithm_traits import read_class_traits
-from decentral.launch.experiment.document import find_duplicate_names, merge_tables, nest_value, validate_arm
+from decentral.launch.experiment.document import (
+    find_duplicate_names,
+    merge_tables,
+    nest_value,
+    select_varied_entries,
+    validate_arm,
+)
 from decentral.launch.experiment.limits import check_job_count
 from decentral.launch.experiment.schema import (
     COMPONENT_KEYS,
@@ -36,6 +42,8 @@ from decentral.launch.experiment.schema import (
     split_sweep_keys,
     to_hashable,
 )
+from decentral.launch.experiment.written_values import describe_lost_values, describe_replaced_grids
+from decentral.notes import Note
 from decentral.results.reading.scenarios import is_scenario
 
 _MAX_LIST_IN_NAME = 30
@@ -63,13 +71,21 @@ def expand_draft(draft: Draft) -> Experiment:
         ConfigError: no arm uses a swept key, a swept value makes an arm invalid, or ``[tune]`` cannot be
             carried out.
     """
+    remarks = [*describe_replaced_grids(draft)]
+    if draft.tune is not None and _holds_all_tuned_values(draft):
+        draft = draft.model_copy(update={"tune": None})
+        note = Note("[tune] is skipped, because your values leave no hyperparameters to choose")
+        remarks.append((note, frozenset(arm.name for arm in draft.arms)))
     if not draft.sweep and draft.tune is not None:
         advice = 'add for example [sweep] with "train.lr" = [0.01, 0.05, 0.1]'
         tune_table = draft.tune.model_dump()
         raise ConfigError(
             format_problem("tune", tune_table, "there is no [sweep] with values to choose from", advice)
         )
-    arms, variants, sharing = _expand_sweep(draft) if draft.tables else (draft.arms, {}, {*draft.sharing})
+    arms, variants, sharing = (
+        _expand_sweep(draft) if any(draft.sweeps) else (draft.arms, {}, {*draft.sharing})
+    )
+    remarks += describe_lost_values(draft, [*map(_grid, draft.arms, draft.sweeps)])
     can_use_topology = {
         arm.name for arm in arms if registry.algorithm_has_field(arm.algorithm.name, "topology") is not False
     }
@@ -93,8 +109,25 @@ def expand_draft(draft: Draft) -> Experiment:
         has_graph = not is_none and arm.name not in without_topology
         final_arms.append(arm if has_graph else arm.model_copy(update={"topology": None}))
     return Experiment(
-        **header, arms=tuple(final_arms), source=draft.source, variants=variants, ignored_topologies=ignored
+        **header,
+        arms=tuple(final_arms),
+        source=draft.source,
+        variants=variants,
+        ignored_topologies=ignored,
+        remarks=tuple(remarks),
     )
+
+
+def _holds_all_tuned_values(draft: Draft) -> bool:
+    """Return whether arms are held at single values, so that no arm has anything left to tune."""
+    assert draft.tune is not None
+    if all(sweep == select_varied_entries(sweep) for sweep in draft.sweeps):
+        return False
+    for arm, sweep in zip(draft.arms, draft.sweeps, strict=True):
+        for line, axis in zip(sweep, _grid(arm, sweep), strict=True):
+            if len(axis) > 1 and not (draft.tune.per_scenario and is_scenario(line)):
+                return False
+    return True
 
 
 def _needs_topology(arm: Arm) -> bool:
@@ -130,11 +163,13 @@ def _expand_sweep(draft: Draft) -> tuple[tuple[Arm, ...], dict[str, Variant], se
     arms: list[Arm] = []
     variants: dict[str, Variant] = {}
     problems_by_arm: dict[str, list[str]] = {}
-    for base, table, grid in zip(draft.arms, draft.tables, grids, strict=True):
+    for base, table, sweep, grid in zip(draft.arms, draft.tables, draft.sweeps, grids, strict=True):
+        varied = {key for line in select_varied_entries(sweep) for key in split_sweep_keys(line)}
         for combination in product(*grid):
-            values = {key: value for assignment in combination for key, value in assignment.items()}
+            assigned = {key: value for assignment in combination for key, value in assignment.items()}
+            values = {key: value for key, value in assigned.items() if key in varied}
             settings = {**table, "name": name_variant(base.name, values, draft.sweep)}
-            for key, value in values.items():
+            for key, value in assigned.items():
                 settings = merge_tables(settings, nest_value(key.split("."), value))
             arm, arm_problems = validate_arm(settings)
             problems_by_arm[f'arm "{settings["name"]}"'] = arm_problems
@@ -143,11 +178,8 @@ def _expand_sweep(draft: Draft) -> tuple[tuple[Arm, ...], dict[str, Variant], se
                 variants[arm.name] = Variant(arm=base.name, values=values)
     if problems := merge_arm_problems(problems_by_arm) + find_duplicate_names(arms):
         raise ConfigError(problems)
-    return (
-        tuple(arms),
-        variants,
-        {name for name, variant in variants.items() if variant.arm in draft.sharing},
-    )
+    sharing = {name for name, variant in variants.items() if variant.arm in draft.sharing}
+    return tuple(arms), variants if draft.sweep else {}, sharing
 
 
 def tuning_experiment(experiment: Experiment) -> Experiment:

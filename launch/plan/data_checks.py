@@ -34,7 +34,7 @@ from decentral.launch.plan.problems import (
     format_user_error,
     translate_user_errors,
 )
-from decentral.launch.plan.study import Study
+from decentral.launch.plan.study import Study, identify_samples
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.trainers.fingerprint import LARGE_MODEL_VALUES, warm_up
 from decentral.launch.trainers.local import load_learning, load_task
@@ -117,9 +117,7 @@ def _find_inline_problems(arm: Arm) -> Iterator[str]:
 
 def samples_key(job: JobSpec) -> Hashable:
     """Return the settings, apart from the seed, that determine each node's training and test samples."""
-    arm = job.arm
-    tables = arm.data, arm.evaluate, arm.adversaries, arm.privacy
-    return arm.nodes, *(table and table.model_dump_json() for table in tables)
+    return identify_samples(job.arm)
 
 
 def _check_each_arm(

@@ -63,7 +63,7 @@ from decentral.launch.plan.sample_notes import (
     describe_unseeded_data,
 )
 from decentral.launch.plan.schedule_checks import describe_schedule_speed
-from decentral.launch.plan.servers import describe_server, describe_server_statistics
+from decentral.launch.plan.servers import describe_server, describe_server_statistics, describe_slow_download
 from decentral.launch.plan.study import Study
 from decentral.launch.plan.traffic import estimate_traffic
 from decentral.launch.process.slow_steps import announce_if_slow
@@ -110,9 +110,15 @@ def collect_notes(study: Study, fallbacks: Mapping[str, str], executor: str | No
         *_duration_notes(representative_jobs(study)),
     ]
     warnings = merge_arm_problems(
-        {f'arm "{job.arm.name}"': describe_trial_faults(job, cache) for job in study.first_jobs}
+        {
+            f'arm "{job.arm.name}"': [*describe_trial_faults(job, cache), *describe_slow_download(job)]
+            for job in study.first_jobs
+        }
     )
-    return [*map(Note, texts), *map(Note.warning, warnings)]
+    experiment = study.experiment
+    bases = {each.arm for each in experiment.variants.values()} or {arm.name for arm in experiment.arms}
+    remarks = [note for note, arms in experiment.remarks if arms & bases]
+    return [*remarks, *map(Note, texts), *map(Note.warning, warnings)]
 
 
 def study_notes(study: Study, fallbacks: Mapping[str, str]) -> list[str]:
@@ -200,8 +206,10 @@ def _missing_topology_notes(jobs: Sequence[JobSpec]) -> Iterator[str]:
 def _duration_notes(jobs: Sequence[JobSpec]) -> Iterator[str]:
     """Yield a warning if one arm reaches ``run.max_rounds`` much earlier in emulated time than another.
 
-    The arms' final results would then come from very different training times.
+    The arms' final results would then come from very different training times. A custom asynchronous
+    algorithm is left out, because it may wait for any length of time.
     """
+    jobs = [job for job in jobs if job.world.synchronous or not custom_module_name(job.arm.algorithm.name)]
     if all(job.world.synchronous for job in jobs) or any(job.depends_on_machine_speed for job in jobs):
         return
     ends_s = {job: min(_max_rounds_duration_s(job), job.arm.run.time_limit_s or inf) for job in jobs}

@@ -245,8 +245,8 @@ def describe_processes(study: Study, executor: str, *, all_seeds: bool = False) 
         text += f" ({n} nodes, {'a server, ' * server}an observer{', a timekeeper' * virtual})"
     devices = dict.fromkeys(arm.train.device for arm in arms if arm.train.mode != "none")
     text += f"; nodes are trained on {' or '.join(map(_describe_device, devices))}" * bool(devices)
-    if len(seeds) > len(study.seeds):
-        text += "; only the first seed was checked (decentral run --dry-run checks all)"
+    if count > len(study.jobs):
+        text += "; beyond the partitions, only the first seed was checked (run --dry-run checks all)"
     return text
 
 

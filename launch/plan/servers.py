@@ -171,6 +171,25 @@ def describe_server(job: JobSpec) -> list[str]:
     return notes
 
 
+def describe_slow_download(job: JobSpec) -> list[str]:
+    """Return a warning if only the server's upload was made faster, although downloads are limited too."""
+    server = job.world.server
+    settings = job.arm.algorithm.settings
+    if (
+        server is None
+        or job.world.network.settings.contention != "both"
+        or server.downlink_bps >= server.uplink_bps
+    ):
+        return []
+    if not settings.get("server_upload_mbps") or settings.get("server_download_mbps"):
+        return []
+    problem = (
+        f"the server still receives at only {server.downlink_bps / 1e6:.4g} Mbit/s, as an ordinary node does"
+    )
+    advice = "set algorithm.server_download_mbps too"
+    return [format_problem("algorithm.server_upload_mbps", settings["server_upload_mbps"], problem, advice)]
+
+
 def describe_server_statistics(job: JobSpec, find_calls: Callable[[], frozenset[str] | None]) -> list[str]:
     """Return a note on how a subclass of FedAvg with its own ``update_server`` treats running statistics."""
     if not job.world.outline.statistics or "average_statistics" not in (find_calls() or ()):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
@@ -244,7 +244,9 @@ def without_training(experiment: Experiment) -> Experiment:
 
 
 def build_study(experiment: Experiment, max_jobs: int | None = None) -> Study:
-    """Build and validate the jobs of ``experiment``. Above ``max_jobs``, only the first seed gets its jobs.
+    """Build and validate the jobs of ``experiment``.
+
+    Above ``max_jobs``, only one arm with each partition gets all seeds, and the other arms get the first.
 
     Raises:
         ConfigError: an arm is invalid. The error lists the problems of all arms, each once. For an error in
@@ -258,14 +260,26 @@ def build_study(experiment: Experiment, max_jobs: int | None = None) -> Study:
     if experiment.tune is not None:
         tuning_study = build_study(tuning_experiment(experiment), max_jobs)
     is_sampled = max_jobs is not None and len(experiment.arms) * len(experiment.seeds) > max_jobs
-    checked = experiment.model_copy(update={"seeds": experiment.seeds[:1]}) if is_sampled else experiment
+    first_seed = experiment.model_copy(update={"seeds": experiment.seeds[:1]})
+    first_arms = {identify_samples(arm): arm.name for arm in reversed(experiment.arms)} if is_sampled else {}
+
+    def add_jobs(arm: Arm) -> list[str]:
+        has_all_seeds = not is_sampled or first_arms[identify_samples(arm)] == arm.name
+        return _add_arm_jobs(arm, experiment if has_all_seeds else first_seed, cache, all_jobs)
+
     with translate_user_errors(experiment.arms):
-        check_arms(experiment.arms, lambda arm: _add_arm_jobs(arm, checked, cache, all_jobs))
+        check_arms(experiment.arms, add_jobs)
     jobs = _align_evaluations(all_jobs)
     arms = tuple({job.arm.name: job.arm for job in jobs}.values())
     # The target refers to the task's metric, so it has no meaning without training.
     target = experiment.target if any(arm.train.mode != "none" for arm in arms) else None
     return Study(experiment.model_copy(update={"arms": arms, "target": target}), tuple(jobs), tuning_study)
+
+
+def identify_samples(arm: Arm) -> Hashable:
+    """Return the settings, apart from the seed, that determine each node's training and test samples."""
+    tables = arm.data, arm.evaluate, arm.adversaries, arm.privacy
+    return arm.nodes, *(table and table.model_dump_json() for table in tables)
 
 
 def _align_evaluations(jobs: list[JobSpec]) -> list[JobSpec]:

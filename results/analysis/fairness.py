@@ -6,7 +6,12 @@ from collections import Counter
 from math import inf
 
 from decentral.errors import join_with_and
-from decentral.results.analysis.sweeps import describe_boundary_optima, find_sweep_run, find_tuning_run
+from decentral.results.analysis.sweeps import (
+    describe_boundary_optima,
+    describe_missed_targets,
+    find_sweep_run,
+    find_tuning_run,
+)
 from decentral.results.analysis.target_times import find_crossings, find_target
 from decentral.results.reading.arm_conditions import Conditions, Difference, find_differences
 from decentral.results.reading.code_versions import describe_code_edits
@@ -33,8 +38,8 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
     edges = describe_boundary_optima(sweep_run)
     if edges and for_paper:
         edges = ["Some of the best hyperparameters are at the edge of their grid"]
-    grids = [f"{line}." for line in (*describe_unequal_grids(sweep_run.resolved), *edges)]
-    return warnings + grids
+    lines = [*describe_unequal_grids(sweep_run.resolved), *describe_missed_targets(sweep_run), *edges]
+    return warnings + [f"{line}." for line in lines]
 
 
 def _describe_absent_nodes(run: Run, *, for_paper: bool) -> list[str]:

@@ -16,7 +16,11 @@ from decentral.results.analysis import statistics
 from decentral.results.analysis.statistics import Floats
 from decentral.results.analysis.sweeps import (
     Trial,
+    find_best_trials,
     find_sweep_run,
+    find_ties,
+    format_assignments,
+    format_choice,
     has_hyperparameters,
     list_trials,
     list_tried_values,
@@ -171,6 +175,7 @@ def describe_ranking(run: Run, goal: str) -> str:
             f" Each arm has its best hyperparameters{' in each scenario' if entries else ''}. They were "
             "chosen on the same seeds, so use [tune] for an unbiased comparison."
         )
+        verdict += _describe_other_values(run, entries)
     if rough := sum(any(each.is_rough for each in cell) for cell in ranked):
         where = f" in {rough} of the scenarios" if entries else ""
         verdict += (
@@ -178,6 +183,28 @@ def describe_ranking(run: Run, goal: str) -> str:
             "run.test_every_s."
         )
     return verdict
+
+
+def _describe_other_values(run: Run, entries: Mapping[str, Sequence[Any]]) -> str:
+    """Return a sentence with the hyperparameters behind the ratios, where the table stars other ones."""
+    choices: dict[str, list[str]] = {}
+    cells = list_cells(entries)
+    for cell in cells:
+        if isinstance(standings := rank_cell(run, cell), str):
+            continue
+        trials = {trial.name: trial for trial in select_trials(run, cell)}
+        starred = find_best_trials(run, list(trials.values()))
+        for standing in standings:
+            trial = trials[standing.variant]
+            best = starred.get(trial.arm, trial)
+            if trial is not best and trial not in find_ties(run, list(trials.values()), best):
+                choice = f"{trial.arm} with {format_choice(run, trial, trial.hyperparameters)}"
+                choices.setdefault(choice, []).append(format_assignments(cell))
+    clauses = []
+    for choice, scenarios in choices.items():
+        where = f" at {scenarios[0]}" if len(scenarios) == 1 else f" in {len(scenarios)} scenarios"
+        clauses.append(choice if len(scenarios) == len(cells) else choice + where)
+    return f" The ratios use other values than the table stars: {'; '.join(clauses)}." if clauses else ""
 
 
 def _describe_mean(arm: str, ratio: float, misses: int) -> str:

@@ -345,7 +345,8 @@ def select_hyperparameters(run: Run, *, per_scenario: bool = False) -> Selection
         lines = [
             f"chosen on the validation split: hyperparameters for {len(groups)} scenarios (see the report)"
         ]
-    return Selection(arms, lines + describe_unequal_grids(run.resolved) + describe_boundary_optima(run))
+    lines += describe_unequal_grids(run.resolved)
+    return Selection(arms, lines + describe_missed_targets(run) + describe_boundary_optima(run))
 
 
 def choose_trials(run: Run, candidates: Sequence[Trial]) -> dict[str, Trial]:
@@ -411,6 +412,27 @@ def format_assignment(entry: str, value: Any) -> str:
     )
 
 
+def _is_tuning(run: Run) -> bool:
+    return run.folder.name == TUNING_FOLDER
+
+
+def describe_missed_targets(run: Run) -> list[str]:
+    """Return a warning for each arm that never reached the target in a tuning by the time to the target."""
+    if not _is_tuning(run) or not any(arm["run"].get("stop_at_target") for arm in run.settings.values()):
+        return []
+    missed: dict[str, list[str]] = {}
+    groups = group_by_scenario(run)
+    for scenario, candidates in groups.items():
+        for arm, trial in choose_trials(run, candidates).items():
+            if np.isinf(trial.times).all():
+                missed.setdefault(arm, []).append(scenario)
+    return [
+        f"{_describe_scope(scenarios, len(groups))}{arm} never reached the target in the tuning, so the "
+        "final metric has chosen its values"
+        for arm, scenarios in missed.items()
+    ]
+
+
 def describe_boundary_optima(run: Run) -> list[str]:
     """Return a warning for each best hyperparameter value that lies at the edge of the swept range.
 
@@ -418,8 +440,9 @@ def describe_boundary_optima(run: Run) -> list[str]:
     """
     warnings: dict[str, list[str]] = {}
     groups = group_by_scenario(run)
+    choose = choose_trials if _is_tuning(run) else find_best_trials
     for scenario, candidates in groups.items():
-        for arm, trial in find_best_trials(run, candidates).items():
+        for arm, trial in choose(run, candidates).items():
             equally_good = [trial, *find_ties(run, candidates, trial)]
             equally_good += [other for other in candidates if other.arm == arm and other.mean == trial.mean]
             for key in (key.strip() for entry in trial.hyperparameters for key in entry.split(",")):

@@ -147,7 +147,23 @@ def find_differences(jobs: Sequence[Conditions], resolved: ResolvedRecord) -> li
         ):
             for difference in compare(group):
                 found.setdefault(difference.subject, difference)
+    for group in _group_over_nodes(resolved, trained):
+        for difference in _compare_speeds(group):
+            details = f"{difference.details}, whereas compute.time_per_step would give equal speeds"
+            found.setdefault(difference.subject, difference._replace(details=details))
     return list(found.values())
+
+
+def _group_over_nodes(resolved: ResolvedRecord, jobs: Mapping[str, Conditions]) -> list[list[Conditions]]:
+    """Return the groups of ``jobs`` that differ only in the entry of the sweep that varies ``nodes``."""
+    entries = [[key.strip() for key in entry.split(",")] for entry in resolved.get("sweep") or ()]
+    keys = next((keys for keys in entries if "nodes" in keys), None)
+    groups: dict[str, list[Conditions]] = {}
+    for name, variant in (resolved.get("variants") or {}).items():
+        if keys is not None and name in jobs:
+            others = {key: value for key, value in variant["values"].items() if key not in keys}
+            groups.setdefault(repr((variant["arm"], others)), []).append(jobs[name])
+    return list(groups.values())
 
 
 def _compare_speeds(jobs: Sequence[Conditions]) -> Iterator[Difference]:

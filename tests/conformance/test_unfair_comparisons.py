@@ -1,0 +1,168 @@
+"""Comparisons that would mislead get a warning, from real runs and from ``validate``."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+import numpy as np
+import pytest
+from typer.testing import CliRunner
+
+import decentral as dc
+from decentral.errors import ConfigError
+from decentral.launch.cli import app, plan_commands
+from decentral.launch.plan.study import load_study_file
+from decentral.results.analysis.servers import describe_server_traffic
+from decentral.results.reporting.headline import summarize_for_terminal
+from tests.support.harness import list_note_texts
+
+pytestmark = pytest.mark.slow
+
+DIGITS = """
+name = "unfair"
+nodes = 4
+data = { name = "digits", validation = 0.15 }
+"""
+
+
+def run(folder, text, **options):
+    (folder / "e.toml").write_text(text)
+    return dc.run(folder / "e.toml", out=folder, executor="inline", report=False, **options)
+
+
+def summarize(results):
+    return summarize_for_terminal(results.logs)[2]
+
+
+def test_an_arm_that_misses_the_target_in_the_tuning_gets_both_warnings(tmp_path, capfd):
+    text = f"""{DIGITS}
+    target = 0.5
+    algorithm = "dpsgd"
+    topology = "ring"
+    train = {{ batch = 8, local_steps = 8 }}
+    run = {{ time_limit_s = 8, test_every_s = 1 }}
+    tune = {{ seeds = [101], criterion = "time_to_target" }}
+    [[arm]]
+    name = "Ours"
+    sweep."train.lr" = [0.05, 0.1]
+    [[arm]]
+    name = "Base"
+    sweep."train.lr" = [0.001, 0.003]
+    """
+    summary = summarize(run(tmp_path, text))
+    assert "WARNING: Base never reached the target in the tuning" in summary
+    assert "WARNING: Base is best with the largest train.lr that was tried, 0.003" in summary
+    assert "Ours never" not in summary
+    progress = capfd.readouterr().err
+    assert progress.index("tuning on the validation split") < progress.index(
+        "reading the results of the tuning"
+    )
+
+
+@pytest.mark.parametrize(("keys", "mbps"), [("", 5), (", server_download_mbps = 1000", 1000)])
+def test_a_server_with_a_slow_download_gets_a_warning_and_the_report_names_both_links(
+    keys, mbps, tmp_path, capfd
+):
+    text = f"""{DIGITS}
+    algorithm = {{ name = "fedavg", server_upload_mbps = 1000{keys} }}
+    train = {{ mode = "none", lr = 0.1, batch = 8, local_steps = 1 }}
+    run.max_rounds = 2
+    network = {{ name = "star", fast_mbps = 5.0, queue_ms = 50 }}
+    """
+    (note,) = describe_server_traffic(run(tmp_path, text).logs)
+    assert "Its uplink has 1000 Mbit/s" in note
+    assert f"Its downlink has {mbps} Mbit/s" in note
+    assert ("still receives at only 5 Mbit/s" in capfd.readouterr().err) == (mbps == 5)
+
+
+@pytest.mark.parametrize("compute", ["", "compute.time_per_step = 0.01"])
+def test_more_nodes_with_whole_epochs_get_the_warning_about_processors(compute, tmp_path, capfd):
+    text = f"""{DIGITS}{compute}
+    algorithm = "fedavg"
+    train = {{ lr = 0.05, batch = 32, full_epochs = 1 }}
+    run.max_rounds = 1
+    sweep.nodes = [2, 8]
+    """
+    results = run(tmp_path, text)
+    for shown in (capfd.readouterr().err, summarize(results), results.table("markdown").replace("\\", "")):
+        assert ("differ in processor speed" in shown and "compute.time_per_step" in shown) == (not compute)
+
+
+def test_validate_checks_each_partition_with_every_seed(tmp_path, monkeypatch):
+    monkeypatch.setattr(plan_commands, "_MAX_CHECKED_JOBS", 3)
+    (tmp_path / "e.toml").write_text("""
+    name = "big"
+    nodes = 32
+    seeds = [4, 5]
+    algorithm = "alone"
+    data = { name = "digits", partition = { name = "dirichlet", alpha = 0.08 } }
+    train = { batch = 16, local_steps = 1 }
+    run.max_rounds = 20
+    sweep."train.lr" = [0.01, 0.02]
+    """)
+    result = CliRunner().invoke(app, ["validate", str(tmp_path / "e.toml")])
+    assert result.exit_code == 2
+    assert "this happens with seed 5" in result.output
+
+
+@dataclass(frozen=True)
+class Waiting:
+    synchronous: ClassVar[bool] = False
+
+    def run(self, node):
+        for _ in node.rounds():
+            node.train(1)
+            node.wait(1.0)
+
+
+@pytest.mark.parametrize(("algorithm", "is_known"), [("divshare", True), (f"{__name__}:Waiting", False)])
+def test_durations_are_compared_only_if_the_waiting_time_is_known(algorithm, is_known):
+    settings = ", recipients = 1" if is_known else ""
+    text = f"""{DIGITS}
+    train = {{ lr = 0.1, batch = 8, local_steps = 1 }}
+    network = {{ name = "star", fast_mbps = 0.4 }}
+    compute.time_per_step = 0.01
+    run.max_rounds = 10
+    [[arm]]
+    name = "Synchronous"
+    algorithm = "dpsgd"
+    topology = "ring"
+    [[arm]]
+    name = "Other"
+    algorithm = {{ name = "{algorithm}"{settings} }}
+    """
+    notes = list_note_texts(load_study_file(Path("e.toml"), source=text))
+    assert any("ends after about" in note for note in notes) == is_known
+
+
+def test_seeds_may_be_an_array_but_not_a_number(tmp_path):
+    text = f"""{DIGITS}
+    algorithm = "alone"
+    train = {{ mode = "none", lr = 0.1, batch = 8, local_steps = 1 }}
+    run.max_rounds = 1
+    """
+    assert [job.seed for job in run(tmp_path, text, seeds=np.arange(2)).logs.jobs] == [0, 1]
+    with pytest.raises(ConfigError, match=r"seeds = 3: must be a list of seeds.*seeds=\[3\]"):
+        run(tmp_path, text, seeds=3)
+
+
+def test_the_verdict_names_the_values_behind_its_ratios_if_the_table_stars_others(tmp_path):
+    """A large rate reaches the target first, but leaves more noise in the end."""
+    text = """
+    name = "verdict"
+    nodes = 4
+    topology = "ring"
+    data = "quadratic"
+    train = { batch = 1, local_steps = 2 }
+    network.name = "star"
+    run = { max_rounds = 150, test_after = 1 }
+    sweep = { "train.lr" = [0.1, 0.6], "network.fast_mbps" = [10.0, 100.0] }
+    arm = [{ name = "D", algorithm = "dpsgd" }, { name = "SW", algorithm = "swift" }]
+    """
+    results = run(tmp_path, text)
+    finals = results.summary["node_avg"]
+    assert finals["D lr=0.1 fast_mbps=10.0"] < finals["D lr=0.6 fast_mbps=10.0"]
+    target = (results.scores.query("time_s == 0")[results.logs.metric.name].mean() + finals.max()) / 2
+    summary = summarize(results.view(target=target))
+    assert "The ratios use other values than the table stars: " in summary
+    assert "D with train.lr = 0.6" in summary
