@@ -106,9 +106,10 @@ def read(run: str | Path | Sequence[str | Path], *, out: str | Path = RUNS) -> F
     """
     from decentral.launch.run_folder.folder import resolve_run_folder
     from decentral.results.reading.combine import combine_runs
+    from decentral.results.reading.combined_folder import list_sources
 
     runs = [run] if isinstance(run, str | PathLike) else run
-    folders = [resolve_run_folder(Path(each), Path(out)) for each in runs]
+    folders = [folder for each in runs for folder in list_sources(resolve_run_folder(Path(each), Path(out)))]
     return FinishedRun(folders[0] if len(folders) == 1 else combine_runs(folders))
 
 

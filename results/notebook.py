@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from html import escape
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias, cast, get_args
 
 import numpy as np
 import numpy.typing as npt
@@ -13,6 +13,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from decentral.errors import ConfigError, format_problem, suggest_choice
+from decentral.files.atomic_write import write_atomically
 from decentral.files.names import list_files
 from decentral.results.analysis import metrics
 from decentral.results.analysis.compare import (
@@ -30,24 +31,29 @@ from decentral.results.analysis.quantities import time_label
 from decentral.results.analysis.recorded import list_field_columns
 from decentral.results.analysis.servers import describe_server_model
 from decentral.results.analysis.view import View
-from decentral.results.plots.curves import select_curves
+from decentral.results.plots.curves import select_curves, select_traffic_curves
 from decentral.results.plots.labels import choose_fonts
 from decentral.results.plots.style import (
+    Format,
     PaperFigure,
+    add_arm_legend,
     avoid_used_color,
     draw_curve,
+    encode_figure,
     fit_y,
     iterate_arms,
+    new_column_axes,
     shade_offline_periods,
     widen_flat_y,
 )
 from decentral.results.reading.read import read_run
 from decentral.results.reading.run_data import DAMAGED, Run
-from decentral.results.reporting.paper_table import TableFormat, format_paper_table
+from decentral.results.reporting.paper_table import ErrorKind, TableFormat, format_paper_table
 from decentral.results.reporting.tables import build_terminal_table, list_result_columns
 from decentral.training.interfaces import FinalModel
 
 Over: TypeAlias = Literal["time", "rounds", "bytes"]
+Width: TypeAlias = Literal["default", "column"]
 _MB = 1e6
 
 
@@ -187,7 +193,22 @@ class Results:
 
         return save_report(self.logs) / "report.html"
 
-    def table(self, format: TableFormat = "latex", columns: str | list[str] | None = None) -> str:
+    def save_curves(self, folder: Path, kind: Format, *, width: Width, seed_lines: bool) -> None:
+        """Save the plots of the primary metric over time, rounds and traffic in ``folder``."""
+        from matplotlib import pyplot
+
+        for over in get_args(Over):
+            figure = cast(PaperFigure, self.plot(over=over, width=width, seed_lines=seed_lines).figure)
+            write_atomically(folder / f"score_{over}.{kind}", encode_figure(figure, kind))
+            pyplot.close(figure)
+
+    def table(
+        self,
+        format: TableFormat = "latex",
+        columns: str | list[str] | None = None,
+        *,
+        error: ErrorKind = "ci",
+    ) -> str:
         """Return the main table for a paper, as ``decentral report RUN --table`` prints it.
 
         The table has means with confidence intervals, significant winners in bold, and a caption.
@@ -195,14 +216,23 @@ class Results:
         Args:
             format: ``"latex"`` or ``"markdown"``.
             columns: the results to show, such as ``["node_avg", "node_std", "time_to_target"]``. The default
-                is the columns of the report's main table.
+                is the columns of the report's main table. ``"chosen"`` adds the tuned values.
+            error: ``"sd"`` shows the standard deviation over seeds instead of the confidence interval.
 
         Raises:
             ConfigError: ``format`` is not one of the two choices, or the run has no such column.
         """
-        return format_paper_table(self.logs, format, columns)
+        return format_paper_table(self.logs, format, columns, error)
 
-    def plot(self, score: str | None = None, over: Over = "time", axes: Axes | None = None) -> Axes:
+    def plot(
+        self,
+        score: str | None = None,
+        over: Over = "time",
+        axes: Axes | None = None,
+        *,
+        width: Width = "default",
+        seed_lines: bool = True,
+    ) -> Axes:
         """Plot a metric or any other logged quantity, with one curve for each arm.
 
         A curve is the mean over nodes and seeds. Its band is the 95 % confidence interval over seeds.
@@ -213,6 +243,8 @@ class Results:
                 ``node.record``. The error for an unknown name lists all choices.
             over: the x axis: ``"time"``, ``"rounds"`` (local rounds) or ``"bytes"`` (payload sent per node).
             axes: the matplotlib axes to draw on. The default is a new pyplot figure, which a notebook shows.
+            width: ``"column"`` makes the new figure as wide as one column of a paper, with text of 8 points.
+            seed_lines: whether to draw a thin line for each of 2 to 5 seeds.
 
         Returns:
             The axes. To save the figure, call ``axes.figure.savefig("name.pdf")``.
@@ -225,9 +257,14 @@ class Results:
             raise ConfigError(
                 format_problem("over", over, "is unknown", suggest_choice(over, ("time", "rounds", "bytes")))
             )
-        curves = select_curves(run, score, by_round=over == "rounds")
+        if width not in get_args(Width) or (width == "column" and axes is not None):
+            raise ConfigError(format_problem("width", width, "does not apply", 'use "column", without axes'))
+        if over == "bytes":
+            curves = select_traffic_curves(run, score)
+        else:
+            curves = select_curves(run, score, by_round=over == "rounds")
         table = curves.table
-        point_column = "round" if over == "rounds" else "time_s"
+        point_column = {"time": "time_s", "rounds": "round", "bytes": "point"}[over]
         if over == "bytes":
             table["sent_mb"] = table["total_bytes"] / _MB
         x, label = {
@@ -235,22 +272,30 @@ class Results:
             "rounds": ("round", "local rounds"),
             "bytes": ("sent_mb", "sent (MB/node)"),
         }[over]
-        if axes is None:
+        if width == "column":
+            axes = new_column_axes()
+        elif axes is None:
             from matplotlib import pyplot
 
             _, axes = pyplot.subplots(FigureClass=PaperFigure)
         options: dict[str, Any] = {"at": point_column, "new": curves.fresh_column, "scale": curves.scale}
         has_earlier_curves = bool(axes.lines)
+        drawn = []
         for arm, style, rows in iterate_arms(run, table):
             may_change_color = has_earlier_curves and arm not in run.colors
             new_style = avoid_used_color(style, axes) if may_change_color else style
-            draw_curve(axes, rows, x, curves.column, new_style, **options)
+            drawn.append(
+                draw_curve(axes, rows, x, curves.column, new_style, seed_lines=seed_lines, **options)
+            )
         fit_y(axes, *curves.limits)
         widen_flat_y(axes)
         axes.set(xlabel=label, ylabel=curves.label)
         if over == "time":
             shade_offline_periods(axes, run)
-        axes.legend(handles=axes.get_legend_handles_labels()[0])
+        if width == "column":  # A legend inside such small axes would hide the curves.
+            add_arm_legend(cast(PaperFigure, axes.figure), drawn)
+        else:
+            axes.legend(handles=axes.get_legend_handles_labels()[0])
         choose_fonts(axes)
         return axes
 

@@ -92,6 +92,17 @@ def report(
             metavar="NAMES", help="The columns of --table, such as node_avg,node_std,time_to_target."
         ),
     ] = None,
+    error: Annotated[
+        Literal["ci", "sd"],
+        typer.Option(help="What follows ± in --table: the confidence interval, or the standard deviation."),
+    ] = "ci",
+    width: Annotated[
+        Literal["default", "column"],
+        typer.Option(help="Use column to also save the curves of --figures for one column of a paper."),
+    ] = "default",
+    seed_lines: Annotated[
+        bool, typer.Option(help="Use --no-seed-lines to also save the curves without the single seeds.")
+    ] = True,
     arm: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="Show this arm. Repeat it to set the order.")
     ] = None,
@@ -110,6 +121,7 @@ def report(
     from decentral.launch.run_folder.folder import resolve_run_folder
     from decentral.results.analysis.view import View, parse_assignments
     from decentral.results.reading.combine import combine_runs
+    from decentral.results.reading.combined_folder import list_sources
     from decentral.results.reading.read import read_run
     from decentral.results.reporting.headline import summarize_for_terminal
     from decentral.results.reporting.paper_table import format_paper_table
@@ -117,14 +129,26 @@ def report(
 
     if columns is not None and table is None:
         raise ConfigError("--columns selects the columns of a table; add --table latex or --table markdown")
-    folders = [resolve_run_folder(each, out) for each in (folder, *(others or ()))]
-    run = replace(combine_runs(folders), folder=out) if others else read_run(folders[0])
+    if error != "ci" and table is None:
+        raise ConfigError("--error applies to a table; add --table latex or --table markdown")
+    has_paper_figures = width != "default" or not seed_lines
+    if has_paper_figures and figures is None:
+        raise ConfigError("--width and --no-seed-lines apply to figures; add --figures pdf or --figures png")
+    named = [resolve_run_folder(each, out) for each in (folder, *(others or ()))]
+    folders = [source for each in named for source in list_sources(each)]
+    parent = out if others else named[0].parent
+    run = replace(combine_runs(folders), folder=parent) if folders[1:] else read_run(folders[0])
     names = parse_assignments(run, "--rename", rename or ())
     colors = parse_assignments(run, "--color", color or ())
     run = View(tuple(arm or ()), names, colors, target, metric, higher_is_better, nodes).apply(run)
-    if (others or run.view) and decentralizepy is not None:
+    if (run.sources or run.view) and decentralizepy is not None:
         raise ConfigError("--decentralizepy exports one run as it is; remove other runs and options")
     report_folder = save_report(run, figures) if figures or not table else run.folder
+    if figures and has_paper_figures:
+        from decentral.results.notebook import Results
+
+        Results(run).save_curves(report_folder / "paper", figures, width=width, seed_lines=seed_lines)
+        echo(f"curves for a paper: {report_folder / 'paper'}", err=True)
     if table and figures:
         echo(f"figures: {report_folder / 'figures'}", err=True)
     if decentralizepy is not None:
@@ -133,7 +157,7 @@ def report(
         for note in export_decentralizepy(run.folder, decentralizepy):
             echo(f"export: {note}", err=True)
     if table:
-        typer.echo(format_paper_table(run, table, columns))
+        typer.echo(format_paper_table(run, table, columns, error))
     else:
         show_summary(report_folder, summarize_for_terminal(run))
 

@@ -304,7 +304,8 @@ class TrainSettings(Settings):
     step. GPU results also differ slightly from CPU results.
 
     Args:
-        mode: `sgd` trains the models. `none` skips training, so that you can study the network alone.
+        mode: `sgd` trains the models. `none` skips training, so that you can study the network alone. It then
+            needs neither `lr` nor `batch`.
         lr: learning rate. A list gives each node its own learning rate.
         batch: batch size, in samples.
         local_steps: H, the number of SGD steps per round. A list gives each node its own number. A node with
@@ -361,6 +362,12 @@ class TrainSettings(Settings):
     compile: bool = True
     together: Annotated[int, Field(ge=1, examples=[16])] | None = None
     threads: Annotated[int, Field(ge=1, le=1024, examples=[8])] = 1
+
+    @model_validator(mode="before")
+    @classmethod
+    def _fill_in_unused_keys(cls, table: Any) -> Any:
+        is_untrained = isinstance(table, dict) and table.get("mode") == "none"
+        return {"lr": 0.0, "batch": 1} | table if is_untrained else table
 
     @field_validator("device", mode="before")
     @classmethod

@@ -28,8 +28,9 @@ from decentral.results.analysis import link_statistics, metrics, statistics, tar
 from decentral.results.analysis.columns import TARGET_COLUMNS, list_columns
 from decentral.results.analysis.counted_nodes import select_counted_rows
 from decentral.results.analysis.recorded import average_last_values, list_field_columns
+from decentral.results.analysis.round_curves import select_first_per_round
 from decentral.results.analysis.statistics import Estimate, Floats, average_over_seeds
-from decentral.results.reading.run_data import JOB, Run
+from decentral.results.reading.run_data import JOB, NODE, Run
 from decentral.results.reading.scenarios import group_arms
 
 FINAL, LAST_ROUND, NO_EVALUATION = "final evaluation", "last common round", "no evaluation"
@@ -143,7 +144,7 @@ def summarize_curves(run: Run) -> pd.DataFrame:
 
     Papers often report these values instead of the final result. Both use the mean over nodes and exclude the
     evaluation of the initial model. The best evaluation may be the final one, even if the final evaluation is
-    not a point of the learning curve.
+    not a point of the learning curve. In a synchronous arm, the last ten are those of each node's own rounds.
 
     Returns:
         A table with arm, seed, ``node_avg_best`` (the lowest value if lower is better) and
@@ -152,7 +153,7 @@ def summarize_curves(run: Run) -> pd.DataFrame:
     """
     rows = metrics.select_aligned_rows(run)
     table = metrics.aggregate_nodes(run, rows[rows["point"] > 0], [*JOB, "point"])
-    jobs = table[table["complete"]].groupby(JOB, observed=True)
+    jobs = _select_last_evaluations(run, table).groupby(JOB, observed=True)
     finals = metrics.aggregate_nodes(run, metrics.select_final_rows(run.evaluations), JOB)
     values = pd.concat([rows[[*JOB, "node_avg"]] for rows in (table, finals)]).set_index(JOB)["node_avg"]
     best = values.groupby(JOB, observed=True).agg("min" if run.metric.higher_is_better is False else "max")
@@ -160,6 +161,20 @@ def summarize_curves(run: Run) -> pd.DataFrame:
     return pd.DataFrame(
         dict(zip(CURVE_STATISTICS, (best, last.mean().where(last.count() == LAST_EVALUATIONS)), strict=True))
     ).reset_index()
+
+
+def _select_last_evaluations(run: Run, by_time: pd.DataFrame) -> pd.DataFrame:
+    """Return the complete rows of ``by_time``, or those of the last rounds for a synchronous arm."""
+    timed_arms = metrics.find_asynchronous_arms(run) | {job.arm for job in run.jobs if job.presences}
+    rows = select_first_per_round(run)
+    usual_samples = rows.groupby(NODE, observed=True)["samples"].transform("first")
+    has_usual_samples = ~rows["final"] | (rows["samples"] == usual_samples)
+    rows = rows[~rows["arm"].isin(timed_arms) & (rows["round"] > 0) & has_usual_samples]
+    rows = rows.assign(point=-rows.groupby(NODE, observed=True).cumcount(ascending=False))
+    by_round = metrics.aggregate_nodes(run, rows[rows["point"] > -LAST_EVALUATIONS], [*JOB, "point"])
+    parts = [by_time[by_time["arm"].isin(timed_arms)], by_round]
+    table = pd.concat([part for part in parts if len(part)] or parts[:1])
+    return table[table["complete"]]
 
 
 @lru_cache(maxsize=1)
@@ -221,12 +236,14 @@ def _estimate_target_costs(run: Run) -> pd.DataFrame:
     if (target := target_times.find_target(run)) is not None:
         costs = target_times.traffic_to_target(run, target.value)
         traffic = target_times.collect_bounds(costs, "bytes_to_target")
+        rounds = target_times.collect_bounds(costs, "rounds_to_target")
         baselines = find_baselines(run, target.value)
         for arm, times in target_times.collect_bounds(costs).items():
             ratio = Estimate()
             if arm in baselines:
                 ratio = statistics.estimate_ratio(target_times.bound_time_ratios(costs, arm, baselines[arm]))
             rows[arm] = [*statistics.estimate_cost(times), *statistics.estimate_cost(traffic[arm]), *ratio]
+            rows[arm] += statistics.estimate_cost(rounds[arm])
     return pd.DataFrame(list(rows.values()), list(rows), list(TARGET_ESTIMATES), dtype=np.float64)
 
 
@@ -281,7 +298,7 @@ def select_counted_jobs(run: Run) -> pd.DataFrame:
                     "rounds": at_last_round["round"].astype(np.float64),
                 }
                 cost |= {"made_per_node": at_last_round["made_bytes"], "delivered_per_node": np.nan}
-                cost["between_hosts_per_node"] = np.nan
+                cost |= {"between_hosts_per_node": np.nan, "dropped_per_node": np.nan}
                 cost |= dict.fromkeys((*CURVE_STATISTICS, *metrics.LEAKAGE, *list_field_columns(run)), np.nan)
                 parts.append(at_last_round.assign(basis=LAST_ROUND, wall_s=np.nan, **cost))
         else:
@@ -328,7 +345,7 @@ def rank_arms(run: Run, table: pd.DataFrame) -> pd.DataFrame:
 
 def order_arms(run: Run) -> pd.DataFrame:
     """Return the table of ``compare_arms`` in the order that the user has chosen, or else best first."""
-    return compare_arms(run) if run.keeps_order else rank_arms(run, compare_arms(run))
+    return compare_arms(run) if run.keeps_order or run.is_untrained else rank_arms(run, compare_arms(run))
 
 
 def _subtract_by_seed(first: pd.Series[float], second: pd.Series[float]) -> Floats:
@@ -428,6 +445,7 @@ def _summarize_costs(run: Run) -> pd.DataFrame:
     table = groups.agg(
         bytes_per_node=("total_bytes", "mean"),
         made_per_node=("made_bytes", "mean"),
+        dropped_per_node=("dropped", "mean"),
         rounds=("round", "mean"),
         time_s=("time_s", "max"),
         wall_s=("wall_s", "max"),

@@ -142,9 +142,13 @@ def summarize_utilization(run: Run) -> pd.DataFrame:
 def average_staleness(run: Run) -> pd.DataFrame:
     """Return the mean staleness (age in rounds) of the aggregated messages, per arm, seed and round.
 
-    The column ``nodes`` counts the nodes that logged a staleness in that round.
+    The column ``nodes`` counts the nodes that logged a staleness in that round. A job's rows end with the
+    last round of its slowest node, because later rounds would describe only the fast nodes.
     """
-    groups = run.rounds.groupby([*JOB, "round"], observed=True, sort=True)["staleness"]
+    last = run.rounds.groupby(NODE, observed=True)["round"].transform("max")
+    common = last.groupby([run.rounds[name] for name in JOB], observed=True).transform("min")
+    rounds = run.rounds[(run.rounds["round"] <= common) | run.rounds["arm"].isin(run.server_model_arms)]
+    groups = rounds.groupby([*JOB, "round"], observed=True, sort=True)["staleness"]
     table = groups.mean().to_frame()
     table["nodes"] = groups.count()
     return table.dropna(subset=["staleness"]).reset_index()

@@ -38,6 +38,7 @@ class Quantity:
         digits: the minimum number of significant digits of the column's smallest value, or 0 for no minimum.
         signed: whether positive numbers get a plus sign.
         nonnegative: whether the quantity cannot be negative, so that its intervals are cut off at 0.
+        shows_deviation: whether the number after ± is the standard deviation over seeds.
     """
 
     title: str
@@ -46,6 +47,7 @@ class Quantity:
     digits: int = 0
     signed: bool = False
     nonnegative: bool = True
+    shows_deviation: bool = False
 
     def format_column(self, rows: Iterable[Sequence[float] | Floats]) -> list[str]:
         """Format a table column, using enough decimals to distinguish the rows that differ.
@@ -92,11 +94,13 @@ class Quantity:
         if len(seeds) >= MIN_SEEDS_FOR_CI and (never := int(np.isinf(highest).sum())):
             return f"{NEVER} in {never} of {len(highest)}"
         middle, half_width = confidence_interval(seeds)
+        if self.shows_deviation and half_width > 0:
+            half_width = float(seeds.mean(axis=1).std(ddof=1))
         # Seeds with identical bounds may still differ within those bounds, so do not show "± 0".
         if math.isnan(half_width) or (seeds.shape[1] > 1 and half_width == 0):
             return ", ".join(map(self._format_bounds, _displayed_values(seeds)))
         mean_text = self.format_value(middle)
-        if self.nonnegative and half_width > middle:
+        if self.nonnegative and half_width > middle and not self.shows_deviation:
             return f"{mean_text} (0 to {self.format_value(middle + half_width)})"
         unsigned = replace(self, signed=False)
         width = unsigned.format_value(half_width)
@@ -176,7 +180,7 @@ def build_run_quantities(run: Run) -> dict[str, Quantity]:
         formats[name] = replace(build_quantities(metric)["node_avg"], title=title)
     for name in list_field_columns(run):
         formats[name] = Quantity(name.removeprefix(RECORDED_PREFIX), digits=3, nonnegative=False)
-    return formats
+    return {name: replace(each, shows_deviation=run.shows_deviation) for name, each in formats.items()}
 
 
 def format_ratio(ratios: Floats) -> str:

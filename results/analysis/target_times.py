@@ -21,6 +21,7 @@ import pandas as pd
 from decentral.membership import ALWAYS_COUNTS, Membership
 from decentral.results.analysis.counted_nodes import select_counted_rows
 from decentral.results.analysis.metrics import Grid, _expected_node_counts, select_curve_rows
+from decentral.results.analysis.round_curves import count_own_rounds
 from decentral.results.analysis.statistics import (
     MIN_SEEDS_FOR_CI,
     bound_ratios,
@@ -33,7 +34,11 @@ from decentral.target import meets_target
 
 DEFAULT_TARGET_FRACTION = 0.9
 TIME_BOUNDS = ["below_s", "time_s"]
-TARGET_BOUNDS = {"time_to_target": TIME_BOUNDS, "bytes_to_target": ["below_bytes", "bytes"]}
+TARGET_BOUNDS = {
+    "time_to_target": TIME_BOUNDS,
+    "bytes_to_target": ["below_bytes", "bytes"],
+    "rounds_to_target": ["below_rounds", "rounds"],
+}
 """For each cost of reaching the target, the columns of ``traffic_to_target`` between which it lies."""
 
 
@@ -55,9 +60,9 @@ def find_target(run: Run) -> Target | None:
     or to more if the improvement is small.
 
     There is no default, and the result is None, in three cases: it is unknown whether higher values are
-    better, the initial model was not evaluated, or no arm improved.
+    better, the initial model was not evaluated, or no arm improved. A run without training has no target.
     """
-    if run.metric.higher_is_better is None:
+    if run.metric.higher_is_better is None or run.is_untrained:
         return None
     subset_note = _describe_evaluation_subset(run)
     if run.target is not None:
@@ -255,23 +260,26 @@ def traffic_to_target(run: Run, target: float) -> pd.DataFrame:
     The result is cached, so copy it before you modify it.
 
     Returns:
-        The table of ``time_to_target`` with two more columns. ``below_bytes`` counts up to the last
+        The table of ``time_to_target`` with four more columns. ``below_bytes`` counts up to the last
             evaluation before the target was met. ``bytes`` counts up to the first evaluation that met the
             target. A node that was not evaluated at that time counts until the end of its current round.
             ``bytes`` is infinite if the target was never reached, and NaN if the outcome is unknown.
+            ``below_rounds`` and ``rounds`` are the mean rounds that a node had finished at these two times.
     """
     times = time_to_target(run, target)
     result = times.copy()
-    for name, time_column in (("below_bytes", "below_s"), ("bytes", "time_s")):
+    for prefix, time_column in (("below_", "below_s"), ("", "time_s")):
         points = {(row["arm"], row["seed"]): np.array([row[time_column]]) for _, row in times.iterrows()}
         rows = forward_fill(select_curve_rows(run.evaluations), NODE, points)
-        if name == "bytes":
-            rows = rows.assign(total_bytes=_bound_sent_bytes(run, rows))
-        means = rows.groupby(JOB, observed=True)["total_bytes"].mean().rename(name)
+        rounds = count_own_rounds(run, rows.assign(time_s=rows["point"]))
+        rows = rows.assign(
+            rounds=rounds, bytes=rows["total_bytes"] if prefix else _bound_sent_bytes(run, rows)
+        )
+        means = rows.groupby(JOB, observed=True)[["bytes", "rounds"]].mean().add_prefix(prefix)
         result = result.merge(means.reset_index(), on=JOB, how="left")
-    result["bytes"] = result["bytes"].where(
-        np.isfinite(times["time_s"].to_numpy()), times["time_s"].to_numpy()
-    )
+    times_s = times["time_s"].to_numpy()
+    for name in ("bytes", "rounds"):
+        result[name] = result[name].where(np.isfinite(times_s), times_s)
     return result
 
 

@@ -12,6 +12,7 @@ import pandas as pd
 
 from decentral.errors import ConfigError, format_problem, suggest_choice
 from decentral.results.analysis import link_statistics, metrics, recorded
+from decentral.results.analysis.round_curves import aggregate_by_own_round
 from decentral.results.plots.labels import make_label
 from decentral.results.plots.style import metric_label, metric_range, metric_scale, select_complete_rows
 from decentral.results.reading.evaluations import mark_undefined
@@ -104,6 +105,29 @@ def select_curves(run: Run, name: str | None, *, by_round: bool) -> Curves:
     raise ConfigError(format_problem("score", name, "was not measured", advice))
 
 
+def select_traffic_curves(run: Run, name: str | None) -> Curves:
+    """Return the curves of ``name`` over traffic, in which the seeds of an arm share the column ``point``.
+
+    A point is a round of a synchronous arm, so that it does not mix rounds. Otherwise it is a time.
+    """
+    timed = select_curves(run, name, by_round=False)
+    per_round = select_curves(run, name, by_round=True)
+    by_round = per_round.table.rename(columns={per_round.column: timed.column})
+    if "total_bytes" not in by_round:
+        rounds = run.rounds[~run.rounds["arm"].isin(run.server_model_arms)]  # Clients count other rounds.
+        sent = rounds.groupby([*JOB, "round"], observed=True)["total_bytes"].mean().reset_index()
+        by_round = by_round.merge(sent, on=[*JOB, "round"])
+    by_round = by_round[~by_round["arm"].isin(metrics.find_asynchronous_arms(run))]
+    by_time = timed.table[~timed.table["arm"].isin(by_round["arm"])]
+    fresh = True if timed.fresh_column is None else by_time[timed.fresh_column]
+    parts = (
+        by_round.assign(point=by_round["round"], fresh=True),
+        by_time.assign(point=by_time["time_s"], fresh=fresh),
+    )
+    table = pd.concat([part for part in parts if len(part)] or parts[:1], ignore_index=True)
+    return replace(timed, table=table, fresh_column="fresh")
+
+
 def _list_builders(run: Run) -> dict[str, Callable[[bool], Curves]]:
     """Return a function that builds the curves of each quantity of ``run``, by the quantity's name."""
     columns = metrics.find_metric_columns(run)
@@ -115,7 +139,7 @@ def _list_builders(run: Run) -> dict[str, Callable[[bool], Curves]]:
         builders[prefix + name] = partial(_build_recorded_field, run, name)
     for build, names in (
         (_build_statistic, _NODE_STATISTICS if len(run.evaluations) else ()),
-        (_build_statistic, ["node_avg_all"] if run.has_changing_members else ()),
+        (_build_statistic, ["node_avg_all"] if any(job.presences for job in run.jobs) else ()),
         (_build_statistic, _OBSERVER_STATISTICS if len(run.averages) else ()),
         (_build_round_field, [name for name in _ROUND_LABELS if run.rounds[name].notna().any()]),
         (_build_leakage, [name for name in _LEAKAGE_AXES if run.leakage[name].notna().any()]),
@@ -138,7 +162,7 @@ def _build_metric(run: Run, column: str, by_round: bool) -> Curves:
 def _build_statistic(run: Run, name: str, by_round: bool) -> Curves:
     """Return a statistic of the evaluations of the nodes or of the averaged model."""
     if by_round:
-        table = select_complete_rows(metrics.aggregate_by_round(run))
+        table = select_complete_rows(aggregate_by_own_round(run))
         fresh_column = None
     else:
         table = select_complete_rows(metrics.aggregate_by_time(run))

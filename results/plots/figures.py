@@ -317,10 +317,8 @@ def explain_curves(run: Run) -> str:
         if counts[-1] >= MIN_SEEDS_FOR_CI
         else ""
     )
-    stopped = " If jobs of an arm were stopped at the target, its mean ends with the first of them."
     return (
-        f"Each curve is the mean over nodes and {seeds} seeds.{thin}{band} A curve is dotted where some "
-        f"seeds had already ended.{stopped if run.stopped_jobs else ''}{names}"
+        f"Each curve is the mean over nodes and {seeds} seeds, until the first seed ends.{thin}{band}{names}"
     )
 
 
@@ -334,15 +332,15 @@ def _count_seeds(run: Run) -> list[int]:
 
 
 def _explain_round_axis(run: Run) -> str:
-    """Return a caption sentence that says that the x axis shows the mean round over the nodes.
+    """Return a caption sentence that says how nodes in different rounds form a curve.
 
     The result is "" if the nodes were always in the same round when they were evaluated.
     """
     if not metrics.has_unequal_rounds(run):
         return ""
     return (
-        " All nodes are evaluated at the same times. The x axis shows how many local rounds they had "
-        "finished by then, averaged over nodes and seeds."
+        " Each node counts with its model after that round, which is interpolated if the node was not "
+        "evaluated then. A curve ends with the last round of the slowest node."
     )
 
 

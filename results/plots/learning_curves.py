@@ -22,7 +22,9 @@ from decentral.results.analysis.quantities import (
     format_metric_value,
     time_label,
 )
+from decentral.results.analysis.round_curves import aggregate_by_own_round
 from decentral.results.analysis.sweeps import Panel, build_panels
+from decentral.results.plots.curves import select_traffic_curves
 from decentral.results.plots.labels import make_label, make_unique_labels
 from decentral.results.plots.style import (
     GRAY,
@@ -74,10 +76,10 @@ def plot_metric_over_time(run: Run) -> Figure | None:
 
 def plot_metric_over_bytes(run: Run) -> Figure | None:
     """Plot the metric, averaged over nodes, against the number of payload bytes sent per node."""
-    table = select_complete_rows(metrics.aggregate_by_time(run))
+    table = select_traffic_curves(run, None).table
     if not table["node_avg"].notna().any() or not (table["total_bytes"] > 0).any():
         return None
-    sent = table.groupby(["arm", "time_s"], observed=True)["total_bytes"].transform("mean")
+    sent = table.groupby(["arm", "point"], observed=True)["total_bytes"].transform("mean")
     totals = sent.groupby(table["arm"], observed=True).max()
     totals = totals[totals > 0]
     unit, size = ("GB", 1e9) if totals.max() >= 5e9 else ("MB", 1e6) if totals.max() >= 5e4 else ("kB", 1e3)
@@ -89,7 +91,7 @@ def plot_metric_over_bytes(run: Run) -> Figure | None:
     drawn = []
     for arm, style in assign_curve_styles(run).items():
         if len(rows := table[table["arm"] == arm]):
-            options: Any = {"at": "time_s", "new": "fresh", "scale": metric_scale(run)}
+            options: Any = {"at": "point", "new": "fresh", "scale": metric_scale(run)}
             drawn.append(draw_curve(axes, rows, "total_bytes", "node_avg", style, **options))
     fit_y(axes, *metric_range(run))
     if axes.get_xscale() == "log":
@@ -127,7 +129,7 @@ def plot_consensus(run: Run) -> Figure | None:
         else ("consensus", "consensus distance (L2)")
     )
     is_asynchronous = bool(metrics.find_asynchronous_arms(run))
-    table = metrics.aggregate_by_time(run) if is_asynchronous else metrics.aggregate_by_round(run)
+    table = metrics.aggregate_by_time(run) if is_asynchronous else aggregate_by_own_round(run)
     # All nodes start with the same model. That distance of almost 0 must not determine the axis limits.
     table = table[table["consensus"] > 1e-6 * table["consensus"].median()]
     x, fresh_column = ("time_s", "fresh_average") if is_asynchronous else ("round", None)
@@ -166,14 +168,14 @@ def _draw_target(axes: Axes, value: float, label: str) -> None:
 
 def plot_metric_over_rounds(run: Run) -> Figure | None:
     """Plot the mean metric of the nodes (solid) and of the averaged model (dashed) over local rounds."""
-    return _plot_metric_curves(run, metrics.aggregate_by_round(run), "round", dashed="avg_model")
+    return _plot_metric_curves(run, aggregate_by_own_round(run), "round", dashed="avg_model")
 
 
 def plot_node_std(run: Run) -> Figure | None:
     """Plot the standard deviation of the metric across nodes, over local rounds."""
     if not any(job.nodes > 1 for job in run.jobs):
         return None
-    table, label = select_complete_rows(metrics.aggregate_by_round(run)), "std over nodes"
+    table, label = select_complete_rows(aggregate_by_own_round(run)), "std over nodes"
     label += " (percentage points)" if run.metric.percent else ""
     low, high = metric_range(run)
     # The standard deviation is largest if half of the nodes are at each end of the metric's range.
@@ -184,7 +186,7 @@ def plot_node_std(run: Run) -> Figure | None:
 def plot_loss(run: Run) -> Figure | None:
     """Plot the training loss and the evaluation loss over local rounds, side by side."""
     training = metrics.average_training_loss(run).dropna(subset=["train_loss"])
-    evaluated = select_complete_rows(metrics.aggregate_by_round(run)).dropna(subset=["test_loss"])
+    evaluated = select_complete_rows(aggregate_by_own_round(run)).dropna(subset=["test_loss"])
     panels = [
         (table, name, label)
         for table, name, label in (
@@ -267,7 +269,7 @@ def plot_curves(
     for axes, panel, title in zip(all_axes, layout, titles, strict=True):
         for arm, name in panel.lines.items():
             if len(rows := table[table["arm"] == arm]):
-                style = replace(styles[name], stopped=any(job.arm == arm for job in run.stopped_jobs))
+                style = styles[name]
                 drawn[name] = draw_curve(axes, rows, x, y, style, new=fresh_column, scale=scale)
                 if dashed:
                     draw_curve(axes, rows, x, dashed, style, new=fresh_column, scale=scale, dashed=True)

@@ -45,6 +45,8 @@ GRAY = "#555555"
 # The seed counts for which each seed gets its own line. More lines would clutter the figure, and the
 # confidence band is then narrow enough to read.
 SEEDS_DRAWN = range(2, 6)
+COLUMN_INCHES = (3.15, 2.5)
+"""The size of a figure for one column. Common styles have columns of at least this width."""
 _LEGEND_ROW_WIDTH = 86
 _MAX_TINT = 0.55
 """The fraction of white in the palest shade of an arm's color, which its first swept value gets."""
@@ -85,14 +87,13 @@ class ArmStyle:
     """The label, color and marker of one arm, which are the same in all figures of a run.
 
     If a figure has too many arms, the worse arms have ``thin`` set. They are drawn as thin lines in the
-    background. ``stopped`` says whether some jobs of the arm were stopped at the target.
+    background.
     """
 
     label: str
     color: str
     marker: str
     thin: bool = False
-    stopped: bool = False
 
 
 def assign_styles(arms: Sequence[str], colors: Mapping[str, str] | None = None) -> dict[str, ArmStyle]:
@@ -115,8 +116,7 @@ def assign_run_styles(run: Run) -> dict[str, ArmStyle]:
         families.setdefault(variants[arm]["arm"] if arm in variants else arm, []).append(arm)
     is_shaded = len(families) != 1 or families.keys() & run.colors.keys()
     styles = _shade_families(run, families) if is_shaded else assign_styles(run.arms, run.colors)
-    stopped = {job.arm for job in run.stopped_jobs}
-    return {arm: replace(styles[arm], stopped=arm in stopped) for arm in run.arms}
+    return {arm: styles[arm] for arm in run.arms}
 
 
 def _shade_families(run: Run, families: dict[str, list[str]]) -> dict[str, ArmStyle]:
@@ -171,6 +171,16 @@ def new_figure(
     return figure, list(axes.flat[:panels])
 
 
+def new_column_axes() -> Axes:
+    """Create the axes of a pyplot figure that fills one column of a paper, with text of 8 points."""
+    from matplotlib import pyplot
+
+    with mpl.rc_context(_RC | {"font.size": 8, "axes.labelsize": 8}):
+        _, axes = pyplot.subplots(FigureClass=PaperFigure, figsize=COLUMN_INCHES, layout="constrained")
+    axes.tick_params(labelsize=8)
+    return axes
+
+
 def draw_curve(
     axes: Axes,
     rows: pd.DataFrame,
@@ -182,13 +192,12 @@ def draw_curve(
     new: str | None = None,
     scale: float = 1.0,
     dashed: bool = False,
+    seed_lines: bool = True,
 ) -> ArmStyle:
     """Draw one arm's mean over seeds, with its 95 % confidence band.
 
-    Where some seeds are missing because their jobs ended early, the curve continues as a thin dotted line
-    without a band. With 2 to 5 seeds, each seed is also drawn as a thin line, because the values say more
-    than an interval over so few seeds. If jobs were stopped at the target, the mean ends with the first of
-    them, because only the slower seeds would remain.
+    The mean ends with the first seed that ends, because the remaining seeds are not a fair sample. With 2 to
+    5 seeds, each seed is also drawn as a thin line, because the values say more than such a wide interval.
 
     Args:
         axes: the axes to draw on.
@@ -201,6 +210,7 @@ def draw_curve(
             such repetitions.
         scale: the factor by which ``y`` is multiplied.
         dashed: whether to draw only the mean as a dashed line, for a secondary curve.
+        seed_lines: whether to draw the lines of single seeds.
 
     Returns:
         The style for the arm's legend entry. If the arm has no finite point, the label says so.
@@ -208,8 +218,7 @@ def draw_curve(
     point, seeds = at or x, rows if new is None else rows[rows[new]]
     table = average_over_seeds(rows, [point], list({y, x} - {point}))
     table = table[table[point].isin(seeds[point])]
-    if style.stopped:
-        table = table[table["n"] == table["n"].max()]
+    table = table[table["n"] == table["n"].max()]
     if not table[y].notna().any():
         if dashed:
             return style
@@ -217,7 +226,6 @@ def draw_curve(
     x_values = table[x].to_numpy(dtype=np.float64)
     mean = table[y].to_numpy(dtype=np.float64) * scale
     half_width = table[f"{y}_ci"].to_numpy(dtype=np.float64) * scale
-    has_all_seeds = (table["n"] == table["n"].max()).to_numpy()
     if style.thin:
         if not dashed:
             axes.plot(x_values, mean, color=style.color, alpha=0.45, linewidth=0.7, zorder=2)
@@ -236,17 +244,12 @@ def draw_curve(
             "markeredgecolor": "white",
             "markeredgewidth": 0.5,
         }
-    axes.plot(x_values, np.where(has_all_seeds, mean, np.nan), zorder=3, **line_options)
-    if not has_all_seeds.all():
-        # Include the neighboring points, so that the dotted line meets the solid one.
-        lacks_seeds = np.pad(~has_all_seeds, 1)
-        joined = lacks_seeds[:-2] | lacks_seeds[1:-1] | lacks_seeds[2:]
-        axes.plot(x_values, np.where(joined, mean, np.nan), color=style.color, linestyle=":", linewidth=1.1)
+    axes.plot(x_values, mean, zorder=3, **line_options)
     if dashed:
         return style
-    low, high = (np.where(has_all_seeds, mean + sign * half_width, np.nan) for sign in (-1, 1))
+    low, high = mean - half_width, mean + half_width
     axes.fill_between(x_values, low, high, color=style.color, alpha=0.09, linewidth=0, zorder=1)
-    if seeds["seed"].nunique() in SEEDS_DRAWN:
+    if seed_lines and seeds["seed"].nunique() in SEEDS_DRAWN:
         for _, seed in seeds.groupby("seed"):
             axes.plot(seed[x], seed[y] * scale, color=style.color, alpha=0.5, linewidth=0.7, zorder=2)
     return style

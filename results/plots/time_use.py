@@ -69,11 +69,13 @@ def plot_time_use(run: Run) -> Figure | None:
     """Plot the result of ``divide_time`` as bars, with each arm's staleness and dropped messages."""
     if run.rounds.empty or (fractions := divide_time(run)).empty:
         return None
-    staleness = link_statistics.summarize_staleness(run).groupby("arm", observed=True)["mean"].mean()
+    staleness = (
+        link_statistics.summarize_staleness(run).groupby("arm", observed=True)["mean"].mean().to_dict()
+    )
     links = link_statistics.average_link_counters(run).set_index("arm")
     settled = links["made"] - links["dropped_end"] - links["in_flight"]  # The rest were under way at the end.
     drops = links[[name for name in DROPS if name != "dropped_end"]].sum(axis=1)
-    dropped = 100 * drops / settled.replace(0, np.nan)
+    dropped = (100 * drops / settled.replace(0, np.nan)).to_dict()
     styles = assign_run_styles(run)
     arms = [arm for arm in run.arms if arm in fractions.index][:: math.ceil(len(run.arms) / MAX_ARMS)]
     figure, (axes,) = new_figure(height=1.1 + 0.2 * (len(arms) + len(fractions.loc[arms])))

@@ -269,6 +269,7 @@ class Run:
         view: the options of the views that were applied to the run, as text. Views set the next attributes.
         colors: the colors that the user has chosen, by arm.
         keeps_order: whether tables keep the order of the arms, instead of starting with the best arm.
+        shows_deviation: whether tables show the standard deviation over seeds instead of an interval.
         warnings: sentences that belong beside every ranking.
         tuning: the tuning run, if it differs from the one in ``folder``.
     """
@@ -295,6 +296,7 @@ class Run:
     keeps_order: bool = False
     warnings: tuple[str, ...] = ()
     tuning: Run | None = None
+    shows_deviation: bool = False
 
     @property
     def name(self) -> str:
@@ -315,6 +317,11 @@ class Run:
     def has_many_nodes(self) -> bool:
         """Whether any job has more than ``MAX_DETAILED_NODES`` nodes."""
         return any(job.nodes > MAX_DETAILED_NODES for job in self.jobs)
+
+    @property
+    def is_untrained(self) -> bool:
+        """Whether all arms have ``train.mode = "none"``, so that the run measures only the network."""
+        return {arm.get("train", {}).get("mode") for arm in self.settings.values()} == {"none"}
 
     @property
     def has_changing_members(self) -> bool:

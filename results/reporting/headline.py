@@ -70,9 +70,9 @@ def summarize_for_terminal(run: Run) -> TerminalSummary:
     """Return the terminal's summary of a run: a table of the arms or the sweep, and a short conclusion."""
     sweep_run = find_sweep_run(run)
     sentences = [build_headline(run), explain_headline(run), describe_lack_of_learning(run)]
-    if sweep_run is not run:
+    if sweep_run is not run or run.is_untrained:
         headings, rows = build_terminal_table(run)
-        if sweep_run is not None:
+        if sweep_run is not None and not run.is_untrained:
             sentences.append(_describe_sweep(sweep_run))
     else:
         sweep_table = build_sweep_table(run)
@@ -106,7 +106,7 @@ def build_headline(run: Run) -> str:
     """
     if not is_trustworthy(run):
         return "These arms cannot be compared: the emulation did not keep up with wall-clock time."
-    if run.settings and all(arm.get("train", {}).get("mode") == "none" for arm in run.settings.values()):
+    if run.is_untrained:
         return "No model was trained: this run measures only the network."
     if select_curve_rows(run.evaluations).empty:
         return "No model was evaluated."
@@ -135,11 +135,12 @@ def build_headline(run: Run) -> str:
 def explain_headline(run: Run) -> str:
     """Return the sentences that follow the headline: advice, the traffic and contrary results."""
     is_unknown = set(list_cut_off_arms(run)) - set(run.upper_bounds)
-    if not is_trustworthy(run) or run.metric.higher_is_better is None or is_unknown:
+    if not is_trustworthy(run) or run.metric.higher_is_better is None or is_unknown or run.is_untrained:
         return ""
     if find_sweep_run(run) is run:
         sentences = [describe_final_results(run), _describe_sweep_uncertainty(run)]
-        if _describe_ranking(run) and (has_hyperparameters(run) or not run.stopped_jobs):
+        can_name_winners = not run.stopped_jobs and _count_seeds(run) >= MIN_SEEDS_FOR_CI
+        if _describe_ranking(run) and (has_hyperparameters(run) or can_name_winners):
             sentences.insert(0, _describe_sweep(run))
     else:
         sentences = [
@@ -288,6 +289,8 @@ def _describe_sweep_uncertainty(run: Run) -> str:
         advice = advise_on_costs(collect_costs(run, [trial.name for trial in each]) for each in undecided)
     if not uncertain_arms:
         return advice
+    if _count_seeds(run) < MIN_SEEDS_FOR_CI:
+        return f"With fewer than three seeds, the best values cannot be tested for significance. {advice}"
     names = join_with_and(list(dict.fromkeys(uncertain_arms)))
     return f"For {names}, the best values are not significantly better than all other values. {advice}"
 
@@ -348,6 +351,13 @@ def _describe_sweep(run: Run) -> str:
     counts = [sum(trial.name not in run.upper_bounds for trial in trials) for trials in groups.values()]
     if not has_hyperparameters(run) and max(counts) == 1:
         return f"One arm was run in {len(groups)} scenarios. The table shows its results."
+    if not has_hyperparameters(run) and _count_seeds(run) < MIN_SEEDS_FOR_CI:
+        return "The arms are not ranked, because a test of significance needs at least three seeds."
+    return _describe_best_choices(run, groups)
+
+
+def _describe_best_choices(run: Run, groups: Mapping[str, Sequence[Trial]]) -> str:
+    """Return the sentence of ``_describe_sweep`` for scenarios whose ``groups`` of trials can be ranked."""
     tied_arms = {
         arm: None
         for candidates in groups.values()

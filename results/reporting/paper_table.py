@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import textwrap
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Literal, TypeAlias, get_args
 
 import pandas as pd
@@ -22,6 +23,7 @@ from decentral.results.analysis.servers import describe_server_model
 from decentral.results.analysis.statistics import MIN_SEEDS_FOR_CI
 from decentral.results.analysis.winners import find_winners, is_trustworthy
 from decentral.results.plots.style import evaluation_split
+from decentral.results.reading.arm_conditions import Conditions
 from decentral.results.reading.run_data import DAMAGED, RECORDED_PREFIX, Run
 from decentral.results.reading.scenarios import is_scenario
 from decentral.results.reporting import tables
@@ -29,6 +31,7 @@ from decentral.results.reporting.markup import CODE_POINT, escape_latex, escape_
 from decentral.results.reporting.tables import Cell
 
 TableFormat: TypeAlias = Literal["latex", "markdown"]
+ErrorKind: TypeAlias = Literal["ci", "sd"]
 Rows: TypeAlias = list[list[Cell]]
 _Columns: TypeAlias = dict[str, tuple[str, dict[str, Cell]]]
 
@@ -36,17 +39,23 @@ _HEADING_WIDTH = 12
 """The number of characters after which a heading continues on the next line in LaTeX."""
 
 
-def format_paper_table(run: Run, kind: TableFormat, columns: str | Sequence[str] | None = None) -> str:
+def format_paper_table(
+    run: Run, kind: TableFormat, columns: str | Sequence[str] | None = None, error: ErrorKind = "ci"
+) -> str:
     """Return the table that compares the arms of ``run``, with its caption, as LaTeX or Markdown.
 
     The rows are in the order of the experiment. A sweep has one block of rows for each scenario, and arms are
     compared only within a block. ``columns`` names the results to show, as a list or separated by commas.
+    ``error`` says whether ± gives the confidence interval or the standard deviation over seeds.
 
     Raises:
         ConfigError: ``kind`` is not one of the two formats, or the run has no such columns.
     """
     if kind not in (kinds := get_args(TableFormat)):
         raise ConfigError(format_problem("format", kind, "is unknown", suggest_choice(kind, kinds)))
+    if error not in (errors := get_args(ErrorKind)):
+        raise ConfigError(format_problem("error", error, "is unknown", suggest_choice(error, errors)))
+    run = replace(run, shows_deviation=True) if error == "sd" else run
     compared = compare_arms(run)
     shown = _select_columns(run, compared, columns)
     _count_unknown_times(run, shown)
@@ -86,11 +95,34 @@ def _select_columns(run: Run, compared: pd.DataFrame, names: str | Sequence[str]
             available = dict.fromkeys((short_name, column.removeprefix("test_")), name) | available
     for name in available.keys() & list_field_columns(run):
         available.setdefault(name.removeprefix(RECORDED_PREFIX), name)
+    chosen = _build_chosen_columns(run)
     for name in names or [""]:
-        if name not in available:
-            advice = f"choose from {', '.join(available)}"
+        if name not in available and not (chosen and name == "chosen"):
+            advice = f"choose from {', '.join([*available, *['chosen'] * bool(chosen)])}"
             raise ConfigError(format_problem("columns", name, "is not a result of this run", advice))
-    return tables.build_columns(run, compared, [available[name] for name in names])
+    results = tables.build_columns(run, compared, [available[name] for name in names if name in available])
+    if "chosen" not in names or "chosen" in available:
+        return results
+    return chosen | results if names[0] == "chosen" else results | chosen
+
+
+def _build_chosen_columns(run: Run) -> _Columns:
+    """Return a column for each key whose values a tuning has chosen, or {} if ``run`` was not tuned."""
+    variants = run.resolved.get("variants") or {}
+    if sweeps.find_sweep_run(run) is run and not sweeps.is_tuned_per_scenario(run):
+        return {}
+    shown = {key.strip() for entry in _group_arms(run)[0] for key in entry.split(",")}
+    keys = dict.fromkeys(key for each in variants.values() for key in each["values"] if key not in shown)
+    columns = {}
+    for key in keys:
+        cells = {}
+        for arm in run.arms:
+            held = Conditions(run.settings.get(arm, {}), (), ()).values.get(key)
+            cells[arm] = Cell(
+                sweeps.format_swept_value(variants.get(arm, {}).get("values", {}).get(key, held))
+            )
+        columns[key] = f"chosen {key}", cells
+    return columns
 
 
 def _build_block(run: Run, labels: dict[str, list[str]], shown: _Columns) -> Rows:
@@ -164,7 +196,12 @@ def _describe_values(run: Run, compared: pd.DataFrame, shown: _Columns) -> list[
         return [*sentences, "The values come from one seed, so there are no confidence intervals."]
     if max(counts, default=0) >= MIN_SEEDS_FOR_CI:
         seeds = f"{counts[0]} seeds" if len(counts) == 1 else "seeds"
-        sentences.append(f"Values are means over {seeds} with 95 % confidence intervals (Student's t).")
+        error = (
+            "± one standard deviation"
+            if run.shows_deviation
+            else "with 95 % confidence intervals (Student's t)"
+        )
+        sentences.append(f"Values are means over {seeds} {error}.")
     if min(counts, default=MIN_SEEDS_FOR_CI) < MIN_SEEDS_FOR_CI:
         few = "two" if counts == [2] else "fewer than three"
         sentences.append(f"With {few} seeds, a cell lists the value of each seed.")
@@ -218,15 +255,18 @@ def _describe_target(run: Run, shown: _Columns) -> list[str]:
     names = [name for name in TARGET_COLUMNS if name in shown]
     if not names or (target := target_times.find_target(run)) is None:
         return []
+    rounds = ", rounds" * ("rounds_to_target" in shown)
     sentences = [
         f"The target is a mean over nodes of {format_metric_value(run, target.value)}.",
-        f"Its cost in {quantities.time_term(run)} or traffic is known only between two evaluations.",
+        f"Its cost in {quantities.time_term(run)}{rounds} or traffic is known only between two evaluations.",
     ]
     if compare_arms(run)["n"].max() >= MIN_SEEDS_FOR_CI:
-        sentences.append("Intervals cover this gap, and a plain range is a gap that all seeds share.")
+        usage = "Each seed counts with the middle of" if run.shows_deviation else "Intervals cover"
+        sentences.append(f"{usage} this gap, and a plain range is a gap that all seeds share.")
         if "time_ratio" in shown:
+            interval = " with 95 % confidence intervals" * run.shows_deviation
             sentences.append(
-                "Relative times are geometric means, or confidence limits if they are unbounded."
+                f"Relative times are geometric means{interval}, or confidence limits if they are unbounded."
             )
     if run.target is None:
         sentences.append("The target lies 90 % of the way from the initial value to the best final value.")

@@ -49,6 +49,7 @@ from decentral.results.analysis.statistics import MIN_SEEDS_FOR_CI
 from decentral.results.analysis.winners import find_winning_cells
 from decentral.results.plots.figures import Plot, explain_curves, list_recorded_plots, plots
 from decentral.results.plots.style import Format, encode_figure, evaluation_split, new_figure
+from decentral.results.reading.combined_folder import record_sources
 from decentral.results.reading.job_reader import describe_node_count
 from decentral.results.reading.read import read_run
 from decentral.results.reading.run_data import DAMAGED, NOT_CHECKED, NOT_TRUSTWORTHY, Job, Problem, Run
@@ -103,6 +104,8 @@ def save_report(run: Run, extra_format: Format | None = None) -> Path:
         prefix = "combined-report" if run.sources else "report"
         folder /= f"{prefix}-{zlib.crc32(options.encode()):08x}"
     write_atomically(folder / "summary.csv", format_csv(build_summary(run)).encode())
+    if run.sources:
+        record_sources(run, folder)
     if run.recorded:
         text = format_csv(recorded.tabulate_fields(run))
         write_atomically(folder / "recorded.csv", text.encode(errors="backslashreplace"))

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pandas as pd
 
-from decentral.results.analysis.columns import COLUMNS, TARGET_COLUMNS
+from decentral.results.analysis.columns import COLUMNS, NETWORK_COLUMNS, TARGET_COLUMNS
 from decentral.results.analysis.compare import (
     END_RESULTS,
     FINAL,
@@ -51,7 +51,6 @@ from decentral.results.analysis.quantities import (
     format_bandwidth_range,
     format_metric_value,
     format_ratio,
-    format_target_times,
 )
 from decentral.results.analysis.recorded import list_field_columns
 from decentral.results.analysis.statistics import MIN_SEEDS_FOR_CI, estimate_sampling_error
@@ -85,6 +84,8 @@ def list_result_columns(run: Run) -> list[str]:
     names = [
         name for name in build_run_quantities(run) if name not in ("test_loss", *list_field_columns(run))
     ]
+    if not run.is_untrained:
+        names.remove("dropped_per_node")  # The table of the messages' outcomes has the details.
     return [name for name in names if name in always or table[name].notna().any()]
 
 
@@ -94,10 +95,17 @@ def format_target_costs(run: Run, target: float) -> tuple[dict[str, str], dict[s
     Returns:
         Two dictionaries by arm name: the times in seconds, and the traffic in MB per node.
     """
-    times = traffic_to_target(run, target)
-    sent = times[[*JOB, "below_bytes", "bytes"]].set_axis([*JOB, "below_s", "time_s"], axis=1)
-    unknown = dict.fromkeys(list_cut_off_arms(run), "unknown")
-    return format_target_times(times) | unknown, format_target_times(sent, MB) | unknown
+    return _format_target_cost(run, target, "time_to_target"), _format_target_cost(
+        run, target, "bytes_to_target"
+    )
+
+
+def _format_target_cost(run: Run, target: float, name: str) -> dict[str, str]:
+    """Format one of the ``TARGET_BOUNDS`` for each arm."""
+    units = {"time_to_target": SECONDS, "bytes_to_target": MB, "rounds_to_target": Quantity("", decimals=1)}
+    bounds = collect_bounds(traffic_to_target(run, target), name)
+    texts = replace(units[name], shows_deviation=run.shows_deviation).format_column(bounds.values())
+    return dict(zip(bounds, texts, strict=True)) | dict.fromkeys(list_cut_off_arms(run), "unknown")
 
 
 def format_time_ratios(times: pd.DataFrame, fastest: str) -> dict[str, str]:
@@ -232,13 +240,17 @@ def build_terminal_table(run: Run, width: int = TERMINAL_WIDTH) -> tuple[list[st
         ["complete", *(_describe_completeness(run, row) for _, row in table.iterrows())],
     ]
     kept: list[str] = []
-    for name in _list_terminal_columns():
+    for name in NETWORK_COLUMNS if run.is_untrained else _list_terminal_columns():
         if name in columns and (
             not kept or _table_width([*fixed, *(columns[k] for k in [*kept, name])]) <= width
         ):
             kept.append(name)
     order = [name for name in ("node_avg", "avg_model", "time_to_target", *columns) if name in kept]
-    all_columns = [*fixed[:2], *(columns[name] for name in dict.fromkeys(order)), fixed[2]]
+    all_columns = [
+        *fixed[:2],
+        *(columns[name] for name in dict.fromkeys(kept if run.is_untrained else order)),
+        fixed[2],
+    ]
     lines = [list(line) for line in zip(*all_columns, strict=True)]
     return lines[0], lines[1:]
 
@@ -364,6 +376,8 @@ def table_from_columns(columns: Mapping[str, Sequence[str | Cell]], text_columns
 def list_main_columns(run: Run) -> list[str]:
     """Return the names of the results in the main table of the report."""
     available = list_result_columns(run)
+    if run.is_untrained:
+        return [name for name in NETWORK_COLUMNS if name in available]
     totals = () if run.stopped_jobs else ("bytes_per_node",)  # Stopped jobs differ in length.
     return [name for name in ("node_avg", "backdoor", "avg_model", *totals) if name in available]
 
@@ -395,7 +409,7 @@ def build_comparison_table(run: Run, compared: pd.DataFrame, names: Sequence[str
 
 def add_target_columns(names: Sequence[str]) -> list[str]:
     """Return ``names`` after the time and the traffic until the target, if ``node_avg`` is among them."""
-    return [*TARGET_BOUNDS, *names] if "node_avg" in names else list(names)
+    return ["time_to_target", "bytes_to_target", *names] if "node_avg" in names else list(names)
 
 
 def build_columns(
@@ -434,8 +448,8 @@ def _format_target_column(run: Run, name: str) -> tuple[str, dict[str, str]] | N
     if (target := find_target(run)) is None:
         return None
     if name in TARGET_BOUNDS:
-        index = list(TARGET_BOUNDS).index(name)
-        return name_target_columns(run, target.value)[index], format_target_costs(run, target.value)[index]
+        headings = (*name_target_columns(run, target.value), "rounds until target")
+        return headings[list(TARGET_BOUNDS).index(name)], _format_target_cost(run, target.value, name)
     if not (baselines := find_baselines(run, target.value)):
         return None
     times = time_to_target(run, target.value)

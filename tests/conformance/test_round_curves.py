@@ -1,0 +1,223 @@
+"""Curves over rounds and the tables for a paper, against shorter runs and against the raw logs."""
+
+import json
+import re
+from statistics import fmean, stdev
+
+import numpy as np
+import pytest
+from matplotlib import pyplot
+from matplotlib.text import Text
+from typer.testing import CliRunner
+
+import decentral as dc
+from decentral.launch.cli import app
+from decentral.results.plots.time_use import plot_time_use
+from decentral.results.reporting.headline import summarize_for_terminal
+
+pytestmark = pytest.mark.slow
+
+ROUNDS = 11
+SEEDS = [1, 2, 3]
+ALGORITHMS = {
+    "FedAvg": {"algorithm": "fedavg"},
+    "Local": {"algorithm": "localsgd"},
+    "Mosaic": {"algorithm": "mosaic", "topology": {"name": "regular", "degree": 2}, "fragments.count": 2},
+}
+NETWORKS = {"ideal": "ideal", "slow": {"name": "star", "fast_mbps": 0.02, "stragglers": 1, "min_mbps": 0.001}}
+EXPERIMENT = {
+    "name": "rounds",
+    "nodes": 4,
+    "seeds": SEEDS,
+    "data": "quadratic",
+    "train": {"lr": 0.02, "batch": 4, "local_steps": [1, 2, 2, 5]},
+    "compute": {"jitter": 0.3},
+    "run": {"max_rounds": ROUNDS, "test_every_s": 0.25},
+}
+
+
+def run(out, **tables):
+    return dc.run(EXPERIMENT | tables, out=out, executor="inline", report=False)
+
+
+def list_arms(*networks):
+    return [
+        {"name": f"{name} {network}", "network": NETWORKS[network], **keys}
+        for name, keys in ALGORITHMS.items()
+        for network in networks
+    ]
+
+
+@pytest.fixture(autouse=True)
+def close_figures():
+    yield
+    pyplot.close("all")
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    return run(tmp_path_factory.mktemp("runs"), arm=list_arms(*NETWORKS))
+
+
+def read_curves(results, **options):
+    lines = results.plot(**options).lines
+    return {line.get_label(): line.get_xydata() for line in lines if not line.get_label().startswith("_")}
+
+
+def read_logs(results, arm, seed):
+    """Return the events of each node, straight from its log."""
+    (job,) = (
+        job
+        for job in json.loads((results.folder / "manifest.json").read_text())["jobs"]
+        if (job["arm"], job["seed"]) == (arm, seed)
+    )
+    paths = sorted((results.folder / job["folder"] / "nodes").glob("*.jsonl"))
+    return [[*map(json.loads, path.read_text().splitlines())] for path in paths]
+
+
+def read_value(event):
+    return next(value for key, value in event.items() if key.startswith("test_") and key != "test_loss")
+
+
+@pytest.mark.parametrize("rounds", [1, 4, ROUNDS])
+def test_a_point_equals_the_final_result_of_runs_that_stop_at_its_round(rounds, results, tmp_path):
+    stopped = run(tmp_path, arm=list_arms("ideal"), run={"max_rounds": rounds})
+    curves = read_curves(results, over="rounds")
+    for name in ALGORITHMS:
+        logs = [log for seed in SEEDS for log in read_logs(stopped, f"{name} ideal", seed)]
+        expected = fmean(read_value(event) for log in logs for event in log if event.get("final"))
+        for network in NETWORKS:
+            assert curves[f"{name} {network}"][rounds].tolist() == pytest.approx([rounds, expected], rel=1e-6)
+
+
+def test_the_last_ten_and_the_values_over_traffic_do_not_depend_on_the_network(results):
+    by_round = read_curves(results, over="rounds")
+    by_traffic = read_curves(results, over="bytes")
+    for arm, curve in by_round.items():
+        assert results.summary.loc[arm, "node_avg_last10"] == pytest.approx(curve[-10:, 1].mean())
+        assert by_traffic[arm][:, 1] == pytest.approx(curve[:, 1])
+
+
+def test_an_asynchronous_curve_interpolates_within_each_node_and_ends_with_the_slowest(tmp_path):
+    arm = {"name": "Async", "algorithm": {"name": "divshare", "recipients": 3}}
+    results = run(tmp_path, arm=[arm], run={"time_limit_s": 20.0, "test_every_s": 3.0})
+    evaluated = []
+    for log in (log for seed in SEEDS for log in read_logs(results, "Async", seed)):
+        values = {}
+        for event in log:
+            if event["event"] == "evaluation":
+                values.setdefault(event["round"], read_value(event))
+        evaluated.append(values)
+    rounds, values = read_curves(results, over="rounds")["Async"].T
+    assert rounds[-1] == min(map(max, evaluated)) < max(map(max, evaluated)) / 2
+    expected = np.mean([np.interp(rounds, list(each), list(each.values())) for each in evaluated], axis=0)
+    assert values == pytest.approx(expected)
+
+
+def read_cells(table, arm):
+    (row,) = (line for line in table.splitlines() if line.startswith(f"| {arm} "))
+    return [[*map(float, re.findall(r"[\d.]+", cell))] for cell in row.split("|")[2:-1]]
+
+
+def test_the_rounds_until_the_target_and_the_deviations_follow_from_the_logs(results):
+    target = read_curves(results, over="rounds")["Mosaic slow"][3, 1]
+    finals = []
+    rounds = []
+    for seed in SEEDS:
+        logs = read_logs(results, "Mosaic slow", seed)
+
+        def find_latest(kind, time_s, logs=logs):
+            return [
+                [
+                    each
+                    for each in log
+                    if each["event"] == kind and each["time_s"] <= time_s and not each.get("final")
+                ][-1:]
+                for log in logs
+            ]
+
+        times_s = sorted({each["time_s"] for log in logs for each in log if each["event"] == "evaluation"})
+        reached_s = next(
+            s
+            for s in times_s
+            if fmean(read_value(each) for (each,) in find_latest("evaluation", s)) <= target
+        )
+        counts = [
+            [sum(each["round"] for each in last) for last in find_latest("round", s)]
+            for s in (reached_s - 0.25, reached_s)
+        ]
+        rounds.append(fmean(map(fmean, counts)))
+        finals.append(fmean(read_value(each) for log in logs for each in log if each.get("final")))
+    view = results.view(target=target)
+    table = view.table("markdown", ["node_avg", "rounds_to_target"], error="sd")
+    metric, until_target = read_cells(table, "Mosaic slow")
+    assert metric == pytest.approx([fmean(finals), stdev(finals)], abs=1e-4)
+    assert until_target == pytest.approx([fmean(rounds), stdev(rounds)], abs=0.051)
+    assert view.summary.loc["Mosaic slow", "rounds_to_target_mid"] == pytest.approx(fmean(rounds))
+    assert "one standard deviation" in table
+    assert "confidence interval" not in table
+
+
+def test_a_table_shows_the_chosen_values_also_of_a_held_arm(tmp_path):
+    arms = [{"name": "Tuned"}, {"name": "Held", "sweep": {"train.lr": [0.005]}}]
+    tables = {"data": {"name": "quadratic", "validation": 0.2}, "tune": {"seeds": [101]}, "seeds": [1]}
+    results = run(tmp_path, algorithm="localsgd", arm=arms, sweep={"train.lr": [1e-5, 0.03]}, **tables)
+    table = results.table("markdown", "chosen,node_avg")
+    assert "| Chosen train.lr |" in table
+    assert [read_cells(table, arm)[0] for arm in ("Tuned", "Held")] == [[0.03], [0.005]]
+
+
+def test_a_figure_for_one_column_has_large_text_and_only_the_means(results):
+    axes = results.plot(over="rounds", width="column", seed_lines=False)
+    figure = axes.figure
+    figure.draw_without_rendering()
+    assert figure.get_figwidth() == 3.15
+    assert min(text.get_fontsize() for text in figure.findobj(Text) if text.get_text()) >= 8
+    assert figure.get_tightbbox().width <= 3.15
+    assert len(axes.lines) == len(results.summary)
+
+
+def test_the_command_reads_a_combined_folder_and_saves_figures_for_a_column(tmp_path):
+    def report(*arguments):
+        result = CliRunner().invoke(app, ["report", *map(str, arguments), "--out", str(tmp_path)])
+        assert result.exit_code == 0, result.output
+        return result.stdout
+
+    folders = [run(tmp_path, arm=[arm], seeds=[1]).folder for arm in list_arms("ideal")[:2]]
+    report(*folders, "--figures", "pdf", "--width", "column")
+    (combined,) = tmp_path.glob("combined-report-*")
+    assert b"MediaBox [ 0 0 226.8 " in (combined / "paper" / "score_rounds.pdf").read_bytes()
+    assert report(combined, "--table", "latex") == report(*folders, "--table", "latex")
+    assert list(dc.read(combined).summary.index) == ["FedAvg ideal", "Local ideal"]
+
+
+def test_a_run_without_training_shows_the_network(tmp_path):
+    arm = {"name": "Async", "algorithm": {"name": "divshare", "recipients": 3}, "network": NETWORKS["slow"]}
+    results = run(tmp_path, arm=[arm], seeds=[1], train={"mode": "none", "local_steps": 1})
+    headings, (row,), text = summarize_for_terminal(results.logs)
+    cells = dict(zip(headings, row, strict=True))
+    dropped = fmean(log[-1]["dropped"] for log in read_logs(results, "Async", 1))
+    assert float(cells["dropped (messages/node)"]) == pytest.approx(dropped, abs=0.051)
+    assert dropped > 0
+    assert cells["rounds"] == str(ROUNDS)
+    assert not re.search("node_avg|time to|evaluations", " ".join([*headings, text]))
+
+
+def test_a_sweep_with_one_seed_says_that_it_cannot_test(tmp_path):
+    results = run(
+        tmp_path,
+        arm=list_arms("ideal")[1:],
+        seeds=[1],
+        sweep={"nodes": [4, 5]},
+        train={"lr": 0.02, "batch": 4, "local_steps": 1},
+    )
+    text = summarize_for_terminal(results.logs)[2]
+    assert "needs at least three seeds" in text
+    assert "significantly better" not in text
+
+
+@pytest.mark.exhaustive
+def test_the_use_of_time_is_drawn_for_150_variants_without_messages(tmp_path):
+    sweep = {"train.lr": [0.0001 * (1 + each) for each in range(150)]}
+    tables = {"nodes": 2, "seeds": [1], "train": {"batch": 1, "local_steps": 1}, "run": {"max_rounds": 1}}
+    assert plot_time_use(run(tmp_path, algorithm="centralized", sweep=sweep, **tables).logs) is not None
