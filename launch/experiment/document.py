@@ -486,9 +486,9 @@ def _read_source(path: Path) -> str:
         built_in = built_in_experiments()
         if path.as_posix() in built_in:
             return built_in[path.as_posix()].read_text(encoding="utf-8")
-        short_names = dict.fromkeys(re.sub("/.*", "/...", name) for name in built_in)
+        (example,) = difflib.get_close_matches(path.stem, built_in, n=1) or ["quickstart"]
         advice = (
-            f"give the path of a TOML file or the name of a built-in experiment: {', '.join(short_names)} "
+            f"give the path of a TOML file or the name of a built-in experiment, such as {example} "
             "(see decentral list)"
         )
         raise ConfigError(format_problem("experiment", path, "the file does not exist", advice))

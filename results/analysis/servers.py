@@ -49,7 +49,7 @@ def describe_server_traffic(run: Run) -> list[str]:
                 f" Its uplink has {jobs['rate_bps'].mean() / 1e6:.4g} Mbit/s and was busy "
                 f"{100 * jobs['utilisation'].mean():.0f} % of the time."
             )
-        is_limited = run.network.headers[arm, jobs["seed"].iloc[0]].get("contention") == "both"
+        is_limited = run.network.headers.get((arm, jobs["seed"].iloc[0]), {}).get("contention") == "both"
         if is_limited and jobs["downlink_bps"].notna().all():
             note += f" Its downlink has {jobs['downlink_bps'].mean() / 1e6:.4g} Mbit/s."
         notes.append(note)

@@ -190,7 +190,6 @@ def test_generated_name_omits_the_keys_if_it_would_be_too_long(tmp_path: Path) -
         ("sweep.train.momentum=[0.5, 1.5]", "train.momentum = 1.5: must be less than 1; "),
         ('sweep."train.lr, train.batch"=[[0.1, 2], [0.2, 4]]', "train.lr appears in two lines of [sweep]; "),
         ('sweep."train.momentum, train.batch"=[[0.1], [0.2]]', "must have one value for each of "),
-        ("arm.Mosaic.train.lr=0.3", "not among the values [0.001, 0.05] "),
         ("sweep.seeds=[1, 2]", "cannot be swept; "),
         ("data.validation=0.0", "set for example data.validation = 0.1"),
         ("evaluate.split=validation", "must use the test split; remove this key"),

@@ -184,7 +184,7 @@ def test_arm_is_asynchronous_if_its_messages_are_stale_or_have_no_round(run, sta
 def test_traffic_of_a_node_that_was_not_evaluated_counts_until_the_end_of_its_round(run):
     """Node 0 brings the mean to the target at 1.5 s. Node 1 sends 2 MB per round and ends a round at 2 s."""
     rows = [(0, 0, 0.0, 4.0, 0.0), (0, 1, 1.0, 3.0, 2e6), (0, 2, 1.5, 0.0, 3e6), (1, 0, 0.0, 2.0, 0.0)]
-    flags = {"final": False, "undefined": False, "left_out": False}
+    flags = {"final": False, "undefined": False, "left_out": False, "instant": False}
     evaluations = make_table("node finished time_s score total_bytes", *rows, split="test", **flags)
     evaluations = evaluations.astype({"arm": run.evaluations["arm"].dtype})
     table = target_times.traffic_to_target(replace(run, evaluations=evaluations), 1.0)

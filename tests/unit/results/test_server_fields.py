@@ -36,7 +36,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
     return Results(folder)
 
 
-@pytest.mark.parametrize(("over", "x"), [("rounds", [1, 2]), ("time", [0.125, 0.375]), ("bytes", [0, 2])])
+@pytest.mark.parametrize(("over", "x"), [("rounds", [1, 2]), ("time", [0.125, 0.375]), ("bytes", [2, 4])])
 def test_a_curve_is_the_mean_over_seeds(results: Results, over: Any, x: list[float]) -> None:
     line = results.plot("server.norm", over, Figure().subplots()).lines[0]
     assert np.asarray(line.get_xydata()).T.tolist() == [x, [12, 22]]

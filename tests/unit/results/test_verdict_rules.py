@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -311,7 +312,8 @@ def make_trial(scores=(0.5, 0.5), times=(1, 1), *, arm="a", values=None):
 def make_sweep(*, higher_is_better=True, stopped=False):
     """Return the parts of a run that decide how trials are ordered."""
     settings = {"a": {"nodes": 8, "train": {"local_steps": 4}}}
-    return SimpleNamespace(metric=Metric("score", higher_is_better), stopped_jobs=stopped, settings=settings)
+    metric = Metric("score", higher_is_better)
+    return SimpleNamespace(folder=Path("run"), metric=metric, stopped_jobs=stopped, settings=settings)
 
 
 @pytest.mark.parametrize(

@@ -95,11 +95,12 @@ def test_error_names_the_arm_that_has_the_mistake(write):
 
 
 @pytest.mark.parametrize("name", ["absent", "absent.toml", "no/such/folder.toml"])
-def test_missing_file_error_lists_the_built_in_experiments(name, tmp_path, monkeypatch):
+def test_missing_file_error_points_to_the_built_in_experiments(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (problem,) = expect_config_error(Path(name), ()).problems
     assert_well_formed(problem)
-    assert all(word in problem for word in (name, "default", "mosaic_cifar10"))
+    assert all(word in problem for word in (name, "such as quickstart", "decentral list"))
+    assert "such as mosaic_cifar10 " in expect_config_error(Path("mosaic-cifar"), ()).problems[0]
 
 
 def test_a_folder_a_binary_and_an_unreadable_file_are_refused(tmp_path):
