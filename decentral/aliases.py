@@ -781,6 +781,7 @@ ALIASES: Mapping[str, Mapping[str, str]] = {
         "sides": ":split_bipartite", "undirected_rows": ":build_neighbor_lists",
         "virtual_regular": ":random_virtual_owners",
     },
+    "training.gpu": {"list_gpus": "training.usable_gpus"},
     "transport.curve": {
         "*": "transport.encryption", "GUARD": ":AUTH_THREAD_PREFIX", "HANDSHAKE_MS": ":HANDSHAKE_TIMEOUT_MS",
         "Listen": ":ListenAddress", "MAX_LINES": ":MAX_PRINTED_REFUSALS", "TcpSide": ":TcpListener",

@@ -664,13 +664,14 @@ def look(request: dict[str, Any]) -> dict[str, Any]:
         "permission_warning": permissions.warning,
         "unwritable": unwritable,
         "sees_code": has_code(request["files"]),
-        "has_code": has_code({f"{folder}/code-{request['hash']}": chain(*request["files"].values())}),
+        "has_code": has_code({f"{folder}/{request['code_name']}": chain(*request["files"].values())}),
         "environments": [path.name for path in copies if os.path.exists(path / READY_FILE)],
         "not_owned": [path.name for path in copies if not can_claim(path)],
         "cpu_index": _has_cpu_index(),
         "data": {name: absolute_path(name) for name in request["data"] if os.path.isdir(absolute_path(name))},
         "source": None if request["source"] is None else folder_identity(request["source"]),
         "datasets": {name: _find_dataset(**query) for name, query in request["datasets"].items()},
+        "missing_paths": [path for path in request["paths"] if not os.path.exists(path)],
         "missing_folders": [name for name in request["folders"] if not os.path.isdir(absolute_path(name))],
     }
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import gc
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from decentral.breakpoints import find_breakpoint, uses_other_debugger
 from decentral.compiler.code_cache import secure_cache
-from decentral.data.storage import code_folder, data_folder
+from decentral.data.storage import code_folder
 from decentral.errors import (
     ConfigError,
     PreflightError,
@@ -92,7 +92,11 @@ def start_agents_early(
 
 @contextmanager
 def open_session(
-    specs: Sequence[JobSpec], options: RunOptions, display: Progress, cluster: ClusterExecutor | None = None
+    specs: Sequence[JobSpec],
+    options: RunOptions,
+    display: Progress,
+    cluster: ClusterExecutor | None = None,
+    list_pending: Callable[[HostFacts], Sequence[JobSpec]] | None = None,
 ) -> Iterator[Session]:
     """Check the hosts, start the executor (the object that runs the jobs), and yield it in a ``Session``.
 
@@ -100,7 +104,8 @@ def open_session(
 
     To save time, the caller may pass an executor that is already connecting to the remote hosts, as
     ``cluster``. That executor is replaced if it was created for a different set of the user's Python modules
-    than the jobs need.
+    than the jobs need. ``list_pending`` returns the jobs that will not be reused. Only these jobs decide how
+    the hosts are used.
 
     Raises:
         PreflightError: this machine or a host does not meet a requirement.
@@ -145,6 +150,8 @@ def open_session(
                 max_jobs = count_local_jobs(specs, local_facts, inline=False)
             else:
                 host_facts = cluster.wait_for_hosts(interruption)
+                if list_pending is not None and len(host_facts) > 1:
+                    specs = list_pending(host_facts) or specs
                 max_jobs = _spread_jobs(
                     specs, options, display, cluster, host_facts, interruption=interruption
                 )
@@ -223,7 +230,8 @@ def _spread_jobs(
         _warn_about_code_caches(facts, display)
     measurements = cluster.prepare_measurements(interruption)
     eligible = find_eligible_hosts(specs, hosts, facts, options.spread, inline=inline)
-    facts = add_speeds(specs, hosts, facts, measurements, eligible)
+    if options.host_timing:
+        facts = add_speeds(specs, hosts, facts, measurements, eligible)
     stored: Mapping[tuple[str, int], StoredPlacement] = {}
     if options.repeats is not None:
         stored = find_needed_placements(options.repeats.original, specs, hosts, facts, measurements)
@@ -234,7 +242,8 @@ def _spread_jobs(
         choice = choose_spread(specs, hosts, facts, options.spread, measurements, inline=inline)
     if choice.is_split and (problems := check_facts(specs, hosts, facts)):
         raise PreflightError("\n".join(problems))
-    if len(hosts.hosts) > 1:
+    display.has_several_hosts = len(hosts.hosts) > 1
+    if display.has_several_hosts:
         display.note(choice.describe(len(specs)))
     for line in () if stored else describe_slow_hosts(specs, hosts, facts, split=choice.is_split):
         display.note(line)
@@ -287,19 +296,14 @@ def _create_remote_executor(
 ) -> ClusterExecutor:
     """Create an executor that deploys the code to ``hosts`` and runs the jobs there."""
     from decentral.launch.executors.recovering_cluster import find_outage_timeout_s
-    from decentral.launch.hosts.datasets import find_needed_data
     from decentral.launch.hosts.deploy import RemoteStarter
-    from decentral.launch.hosts.software import Software
+    from decentral.launch.hosts.software import collect_software
 
     user_modules = find_user_modules(spec.arm for spec in specs)
     timeout_s = find_outage_timeout_s(specs)
     starter = RemoteStarter(
         hosts.kind if timeout_s is None else hosts.kind.allow_silence(timeout_s),
-        Software(
-            user_modules,
-            data_source=data_folder() if options.send_data else None,
-            needed_data=find_needed_data(specs),
-        ),
+        collect_software(specs, user_modules, send_data=options.send_data),
         # In real time, the hosts are part of the experiment.
         skips_absent=not any(spec.depends_on_machine_speed for spec in specs),
     )

@@ -103,6 +103,7 @@ class JobScheduler:
         self._next_disk_check_s = 0.0
         self._ended: list[tuple[Job, Outcome]] = []
         self._arms_with_output: set[str] = set()
+        self._arms_with_traceback: set[str] = set()
         self._unwritten: list[tuple[Job, Outcome, float]] = []
         """Ended jobs that are not in the manifest yet, each with its outcome and wall-clock duration."""
         self._next_write_s = 0.0
@@ -247,6 +248,7 @@ class JobScheduler:
             history = self._restarts[job.number]
             if history.record_failure(job, outcome) and not self._executor.lacks_hosts:
                 self._queue_restart(job, history.last_cause, history.rounds)
+                self._show_traceback(job, (outcome.cause or "").removeprefix(history.last_cause))
                 return
             outcome = history.explain(outcome)
         elif outcome.restartable and job.arm.run.on_node_failure == "restart":
@@ -265,7 +267,7 @@ class JobScheduler:
             message = message or "stopped at the target"
         display.job_ended(job.arm.name, job.seed, outcome.state, message)
         self._ended.append((job, outcome))
-        self._warn_about_mixed_hardware(job, outcome)
+        self._warn_about_hardware(job, outcome)
         self._point_to_output(job)
         if _has_repaired_variances(job):
             display.note_once(str(Note.warning(f'arm "{job.arm.name}": {_REPAIRED_VARIANCES}')))
@@ -298,8 +300,16 @@ class JobScheduler:
             self._manifest.write()
         self._waiting.appendleft(job)
 
-    def _warn_about_mixed_hardware(self, job: Job, outcome: Outcome) -> None:
-        """Warn if the task of ``job`` has been trained on several kinds of devices."""
+    def _show_traceback(self, job: Job, details: str) -> None:
+        """Show the ``details`` of a restarted job's error at once, but only once for each arm."""
+        if details and job.arm.name not in self._arms_with_traceback:
+            self._arms_with_traceback.add(job.arm.name)
+            self._display.note(details.strip())
+
+    def _warn_about_hardware(self, job: Job, outcome: Outcome) -> None:
+        """Show the job's warnings about GPUs, and warn if its task has run on several kinds of devices."""
+        for warning in outcome.warnings:
+            self._display.warn_about_hosts(warning)
         known = self._hardware.setdefault(job.arm.data.name, set())
         new = {name for setup in outcome.training.values() for name in setup["hardware"]} - known
         known |= new

@@ -314,6 +314,7 @@ class JobLoaded(NamedTuple):
             own.
         setup: the engine and the sizes, if they depend on the host's devices.
         data: the ``DataSummary`` of the loaded samples, if the launcher has asked for it.
+        warnings: what the user should know about the training on the host's GPUs.
     """
 
     nominal_ns: int
@@ -322,6 +323,7 @@ class JobLoaded(NamedTuple):
     separate_folder: bool = False
     setup: TrainingSetup | None = None
     data: dict[str, list[tuple[int, float, float]]] | None = None
+    warnings: Sequence[str] = ()
 
 
 class DataLoaded(NamedTuple):

@@ -31,11 +31,12 @@ from decentral.files.run_records import (
 from decentral.installed import LACKS_LINKS, PACKAGE, recorded_files
 from decentral.launch.content_digest import UnreadableError, content_digest, digest_options, digest_values
 from decentral.launch.experiment import registry
+from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.software import list_agent_files
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.run_folder.code_copies import UserCode
-from decentral.launch.run_folder.folder import CHECKPOINTS, LOCK_FILE, TUNING
+from decentral.launch.run_folder.folder import CHECKPOINTS, LOCK_FILE, TUNING, JobFolder
 from decentral.launch.run_folder.input_files import read_input_files, replace_arm_paths
 from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest
 from decentral.launch.user_code.imports import parse_imports
@@ -324,6 +325,18 @@ def reuse_finished(
         more = " is" if len(names) == 1 else f" and {len(names) - 1} more are"
         note(f"{names[0]}{more} run again, because {reason}")
     return remaining
+
+
+def predict_pending(
+    specs: Sequence[JobSpec],
+    experiment: str,
+    out: Path,
+    hosts: HostFacts,
+    note: Callable[[str], None] = lambda _: None,
+) -> list[JobSpec]:
+    """Return the jobs that ``reuse_finished`` would leave to run on ``hosts``, without copying anything."""
+    jobs = assign_identities([Job(spec, JobFolder(out)) for spec in specs], hosts, note)
+    return [job.spec for job in reuse_finished(jobs, None, experiment, out, note)]
 
 
 def _list_earlier_jobs(out: Path) -> Iterator[_EarlierJob]:

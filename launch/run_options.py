@@ -62,7 +62,8 @@ class RunOptions:
         hosts: the hosts to run on, or None for this machine.
         spread: how to use several hosts. ``runs`` places each job on one host, and ``nodes`` splits every job
             across the hosts. ``auto`` chooses the one that is expected to be faster.
-        send_data: whether to copy the whole data folder to hosts that have no data folder configured.
+        send_data: whether to copy the whole data folder to hosts that have no data folder configured, and the
+            large files beside the user's modules to all hosts.
         report: whether to write a report at the end.
         reuse: whether to reuse finished jobs from other runs in ``out``. None reuses jobs only for sweeps.
         track: the name of the experiment tracker that receives the learning curves during the run (see
@@ -85,6 +86,7 @@ class RunOptions:
             They are only recorded, so that ``decentral status`` can print them.
         uses_live_code: whether a resumed run uses the objects of this process, which equal those of the run.
         run_commands: whether a resumed or repeated run executes the shell commands of its script.
+        host_timing: whether a short trial of the training finds slow hosts, which then get less work.
     """
 
     out: Path
@@ -110,6 +112,7 @@ class RunOptions:
     resume_options: Sequence[str] = ()
     uses_live_code: bool = False
     run_commands: bool = False
+    host_timing: bool = True
 
     def __post_init__(self) -> None:
         if self.cores is not None and (type(self.cores) is not int or self.cores < 1):

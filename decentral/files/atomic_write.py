@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
 
 from decentral.errors import PreflightError
 from decentral.system import CAN_MOVE_OPEN_FILES, max_path_length, open_for_sync, retry_while_in_use
+
+DISK_FULL = re.compile("No space left|quota exceeded")
+"""How Linux words the errors of a full disk."""
+OTHER_FOLDER_ADVICE = "free some disk space, make the folder writable, or choose another folder with --out"
 
 
 def write_atomically(
@@ -102,7 +107,7 @@ def sync_path(path: Path) -> None:
 
 def make_write_error(path: Path, error: OSError, extra_hint: str = "") -> PreflightError:
     """Return the error for a ``path`` that cannot be written, with ``extra_hint`` as further advice."""
-    advice = "free some disk space, make the folder writable, or choose another folder with --out"
+    advice = OTHER_FOLDER_ADVICE
     if isinstance(error, PermissionError) and not CAN_MOVE_OPEN_FILES:
         advice = "close the programs that have it open, such as a spreadsheet, or make the folder writable"
     elif problem := describe_long_path(len(str(error.filename or path))):

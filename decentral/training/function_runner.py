@@ -20,11 +20,12 @@ from decentral import FloatArray, IntArray
 from decentral.errors import RunFailed
 from decentral.seeding import Seeds
 from decentral.training.batches import DataSplit, Prepare
+from decentral.training.determinism import run_deterministically
 from decentral.training.engines.eager import StepLoss
 from decentral.training.flat_model import FlatModel, named_tensors
 from decentral.training.frozen_guard import get_frozen_guard
 from decentral.training.function_calls import FrozenModel, FunctionCall, Samples, TaskLoss
-from decentral.training.gpu import explain_gpu_memory
+from decentral.training.gpu import allow_rnn_gradients, explain_gpu_memory
 from decentral.training.interfaces import Poll, Sgd
 from decentral.training.losses_and_metrics import Loss
 from decentral.training.mixed_devices import allow_any_device
@@ -62,6 +63,9 @@ class FunctionRunner:
 
     def compute(self, call: bytes, poll: Poll | None = None) -> bytes:
         """Carry out a pickled ``FunctionCall``, and return its pickled result."""
+        return run_deterministically(partial(self._compute, call), self.get_model(0).module, self.device)
+
+    def _compute(self, call: bytes) -> bytes:
         function, arguments, vector, samples, seed = FunctionCall(*pickle.loads(call))
         assert vector is not None
         with (
@@ -72,6 +76,7 @@ class FunctionRunner:
         ):
             lend = partial(self._lend_module, stack, count(), seed)
             module = lend(vector)
+            stack.enter_context(allow_rnn_gradients(module))
             inputs, targets = (None, None) if samples is None else self._read(samples)
             arguments = tree_map(partial(self._convert_argument, lend), arguments)
             with RngScope(seed), torch.enable_grad(), self.get_model(0).device_scope():
@@ -136,6 +141,7 @@ class FunctionRunner:
             function, arguments, *_ = FunctionCall(*pickle.loads(call))
             lend = partial(self._lend_module, stack, count(), 0)
             module = lend(vector)
+            stack.enter_context(allow_rnn_gradients(module))
             arguments = tree_map(partial(self._convert_argument, lend), arguments)
             originals = [each.detach().clone() for each in _list_tensors([module, arguments], frozen)]
             return function, module, arguments, originals

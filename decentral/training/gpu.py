@@ -24,17 +24,6 @@ _current_gpu: str | None = None
 """The device that ``start_gpu`` has selected. Errors name it, because CUDA may not answer on a full GPU."""
 
 
-def list_gpus() -> list[str]:
-    """Return the GPUs, or GPU slices (MIG), that CUDA shows to this process. This starts CUDA."""
-    import torch
-
-    if not torch.cuda.is_available():
-        return []
-    # Before CUDA has started, torch asks NVIDIA's management library, which does not count GPU slices.
-    torch.cuda.init()  # type: ignore[no-untyped-call]
-    return [f"cuda:{index}" for index in range(torch.cuda.device_count())]
-
-
 def start_gpu(device: str) -> None:
     """Make ``device`` the current GPU of this process, and select torch's deterministic kernels."""
     import torch
@@ -67,6 +56,20 @@ def select_gpu_kernels() -> None:
             backend.fp32_precision = "none"
     torch.set_float32_matmul_precision("highest")
     torch.backends.cudnn.allow_tf32 = False
+
+
+@contextmanager
+def allow_rnn_gradients(module: Any) -> Iterator[None]:
+    """Turn cuDNN off if ``module`` is recurrent, because it refuses a backward pass in evaluation mode."""
+    import torch
+
+    was_enabled = torch.backends.cudnn.enabled
+    if _current_gpu is not None and any(isinstance(layer, torch.nn.RNNBase) for layer in module.modules()):
+        torch.backends.cudnn.enabled = False
+    try:
+        yield
+    finally:
+        torch.backends.cudnn.enabled = was_enabled
 
 
 def name_device(device: str) -> str:

@@ -137,6 +137,9 @@ def _declare_run_options(
         "'nodes' splits the nodes of every job across the hosts. 'auto' splits jobs only if that "
         "promises a clear gain.",
     ),
+    no_host_timing: Annotated[bool, OptionRule(needs=HOST_OPTIONS, repeat_on_resume=True)] = typer.Option(
+        False, "--no-host-timing", help="Do not time the hosts at the start. All cores count as equally fast."
+    ),
     cores: Annotated[int | None, OptionRule(repeat_on_resume=True)] = typer.Option(
         None, metavar="N", min=1, help="Use at most this many cores on each host. Default: all."
     ),
@@ -149,7 +152,8 @@ def _declare_run_options(
     send_data: Annotated[bool, OptionRule(needs=HOST_OPTIONS, repeat_on_resume=True)] = typer.Option(
         False,
         "--send-data",
-        help="Copy the whole data folder (DECENTRAL_DATA) to hosts that have no data folder configured.",
+        help="Copy the whole data folder (DECENTRAL_DATA) to hosts that have no data folder configured. "
+        "Also copy the large files that your code reads beside its modules.",
     ),
     strict: Annotated[bool, OptionRule(repeat_on_resume=True)] = typer.Option(
         False,

@@ -156,15 +156,12 @@ def _describe_reuse(
     if facts is None:
         return ["Reuse depends on the hosts' processors, so only the run itself can list the reused jobs."]
     from decentral.launch.plan.engine_choice import choose_engines, uncompiled_arms
-    from decentral.launch.reuse import assign_identities, reuse_finished
-    from decentral.launch.run_folder.folder import JobFolder
-    from decentral.launch.run_folder.manifest import Job
+    from decentral.launch.reuse import predict_pending
 
     out = Path(params["out"])
-    jobs = [Job(spec, JobFolder(out)) for spec in study.without_compilation(uncompiled_arms(engines)).jobs]
+    jobs = study.without_compilation(uncompiled_arms(engines)).jobs
     lines: list[str] = []
-    jobs = assign_identities(jobs, {"localhost": facts}, lines.append)
-    remaining = reuse_finished(jobs, None, study.experiment.name, out, lines.append)
+    remaining = predict_pending(jobs, study.experiment.name, out, {"localhost": facts}, lines.append)
     by_arm = groupby(remaining, lambda job: job.arm.name)
     listed = [f"  {arm}: seed {', '.join(str(job.seed) for job in group)}" for arm, group in by_arm]
     if study.tuning is None:
@@ -254,17 +251,27 @@ def doctor(
     """
     hosts = load_chosen_hosts(context)
     study = load_study(context.params)
+    warnings: list[str] = []
     if hosts is None and not system.CAN_RUN_AGENT:
         _examine_for_inline_jobs(study)
     else:
-        _examine_hosts(study, hosts, send_data=send_data, all_pairs=all_pairs, write_network=write_network)
+        warnings = _examine_hosts(
+            study, hosts, send_data=send_data, all_pairs=all_pairs, write_network=write_network
+        )
     if hosts is None:
         from decentral.launch.hosts.gpu_check import check_gpus
 
         _check_reference_results()
         _show_gpus(study, {"localhost": check_gpus()})
     where = "this machine" if hosts is None else f"these {len(hosts.hosts)} hosts"
-    echo(f"all checks passed: {study.experiment.name} can run on {where}")
+    verdict = f"{study.experiment.name} can run on {where}"
+    for warning in warnings:
+        echo(Note.warning(warning))
+    echo(
+        f"{verdict} only if your code works without these files"
+        if warnings
+        else f"all checks passed: {verdict}"
+    )
 
 
 def _examine_for_inline_jobs(study: Study) -> None:
@@ -305,19 +312,18 @@ def _show_gpus(study: Study, results: Mapping[str, Sequence[GpuResult] | None]) 
 
 def _examine_hosts(
     study: Study, chosen: Hosts | None, *, send_data: bool, all_pairs: bool, write_network: Path | None
-) -> None:
+) -> list[str]:
     """Print the facts of the ``chosen`` hosts, or of this machine, and of the network between the hosts.
 
-    The other arguments are the options of ``doctor``.
+    The other arguments are the options of ``doctor``. The result has a warning for each missing file.
 
     Raises:
         PreflightError: the experiment cannot run on these hosts.
     """
-    from decentral.data.storage import data_folder
     from decentral.launch.executors.cluster import LOCALHOST
     from decentral.launch.hosts import doctor, measured_network
-    from decentral.launch.hosts.datasets import find_needed_data
-    from decentral.launch.hosts.software import Software
+    from decentral.launch.hosts.deploy import describe_missing_files
+    from decentral.launch.hosts.software import collect_software
     from decentral.launch.plan.engine_choice import choose_engines
     from decentral.launch.plan.memory_plan import measure_footprints
     from decentral.launch.plan.plan import check_hosts
@@ -331,10 +337,8 @@ def _examine_hosts(
     if write_network is not None:
         measured_network.check_hosts(hosts)
         measured_network.check_output(write_network)
-    software = Software(
-        find_user_modules(run.arm for run in study.jobs),
-        data_source=data_folder() if send_data else None,
-        needed_data=find_needed_data(study.jobs),
+    software = collect_software(
+        study.jobs, find_user_modules(run.arm for run in study.jobs), send_data=send_data
     )
     with_gpus = chosen is not None and any(job.arm.train.device != "cpu" for job in study.jobs)
     findings = doctor.examine(
@@ -370,3 +374,4 @@ def _examine_hosts(
         study.jobs, hosts, findings.facts, "auto", LocalMeasurements(hosts, findings.links)
     )
     _show_hosts(study, hosts, choice, {name: facts["cores"] for name, facts in findings.facts.items()})
+    return describe_missing_files(report.plan for _, report in sorted(findings.reports.items()))

@@ -151,6 +151,7 @@ def launch(
         find_tracker(params["track"], tracker_folder)
     unchanged = {field.name: params[field.name] for field in fields(RunOptions) if field.name in params}
     converted = {"out": Path(params["out"]), "hosts": hosts, "report": not params["no_report"]}
+    converted["host_timing"] = not params.get("no_host_timing")
     arguments: dict[str, Any] = {**unchanged, **converted, "overrides": _list_overrides(params)}
     resume_options = list_resume_options(params)
     resume_file = None

@@ -1,8 +1,7 @@
 """Find out whether a job has failed because of its host, by trying the job on the other hosts.
 
-If a job fails at once, the host that reported the error is under suspicion, and whole jobs avoid that host.
-If the job fails on the other hosts too, its hosts are cleared. If it succeeds, the host gets a second chance,
-because the error may have been transient. A host that fails again is bad, and all jobs avoid it.
+If the job fails there too, its hosts are cleared. If it succeeds, the host gets a second chance, because the
+error may have been transient. A host that fails again, or whose disk is full, is left out of the run.
 """
 
 from __future__ import annotations
@@ -10,120 +9,120 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
+from decentral.files.atomic_write import DISK_FULL
 from decentral.launch import protocol
 from decentral.launch.run_folder.manifest import Job, Outcome
 
-_KILLS_IN_A_ROW = 3
-"""A host is also suspected if it has killed a process in this many consecutive attempts of a job."""
+_MAX_FAILURES = 3
+"""So many kills in a row move a job. So many failed arms, or seeds of an arm, keep such jobs off a host."""
+
+
+class _Key(NamedTuple):
+    arm: str
+    seed: int
+    code: tuple[str, str]  # the algorithm and the task
 
 
 @dataclass
-class _History:
-    """What has happened to one job.
-
-    Attributes:
-        first_error: the host that has reported the first error of the current attempt.
-        trained: the hosts on which a node has finished a round in the current attempt.
-        killers: for each attempt that ended with a killed process, the host of that process.
-        causes: why the job has failed on each suspected host.
-        second_chances: the hosts that had their second chance when the job was tried on them.
-    """
-
-    first_error: str | None = None
-    trained: set[str] = field(default_factory=set)
-    killers: list[str] = field(default_factory=list)
-    causes: dict[str, str] = field(default_factory=dict)
-    second_chances: set[str] = field(default_factory=set)
+class _Attempt:
+    failed_host: str | None = None  # the host that has reported the first error
+    trained: set[str] = field(default_factory=set)  # the hosts on which a node has finished a round
+    own_disks: set[str] = field(default_factory=set)  # the hosts that do not write to the run folder
 
 
 class HostFaults:
     """Remembers on which hosts the jobs of a run have failed."""
 
     def __init__(self) -> None:
-        self._histories = defaultdict[tuple[str, int], _History](_History)
-        self._suspects: dict[str, set[tuple[str, int]]] = defaultdict(set)
-        """For each host, the jobs because of which it is avoided."""
+        self.bad_hosts: dict[str, str] = {}  # why each of these hosts is left out
+        self._attempts: dict[_Key, _Attempt] = {}
+        self._killers = defaultdict[_Key, list[str]](list)
+        self._causes = defaultdict[str, dict[_Key, str]](dict)  # the unexplained failures on each host
         self._second_chances: set[str] = set()
-        self._bad_hosts: set[str] = set()
-        self._failing_code: set[tuple[str, str]] = set()
-        """The algorithms and tasks with which a job has failed on all hosts. They get no further retries."""
+        self._failing_code: set[tuple[str, str]] = set()  # It has failed on all hosts, and gets no retries.
 
     def start_attempt(self, job: Job) -> None:
-        history = self._histories[job.arm.name, job.seed]
-        history.first_error = None
-        history.trained.clear()
-        history.second_chances |= self._second_chances - history.causes.keys()
+        self._attempts[_identify(job)] = _Attempt()
 
     def record_message(self, job: Job, host: str, message: protocol.FromAgent) -> None:
         """Record a control message that ``host`` has sent about ``job``."""
-        history = self._histories[job.arm.name, job.seed]
-        if isinstance(message, protocol.RoundDone):
-            history.trained.add(host)
-        elif history.first_error is None and _is_error_of_sender(message):
-            history.first_error = host
+        attempt = self._attempts[_identify(job)]
+        match message:
+            case protocol.RoundDone():
+                attempt.trained.add(host)
+            case protocol.JobLoaded(separate_folder=True):
+                attempt.own_disks.add(host)
+            case protocol.Exited(status=0):
+                pass
+            case (
+                protocol.Failed(timed_out=False, deadlock=False) | protocol.Exited() | protocol.ErrorReport()
+            ):
+                attempt.failed_host = attempt.failed_host or host
 
     def select_hosts(self, job: Job, names: Iterable[str], *, is_split: bool = False) -> list[str]:
-        """Return those of the hosts ``names`` that ``job`` should use. This is all of them if all are bad.
-
-        A split job ignores the suspicions of other jobs, because it keeps its hosts after they are cleared.
-        """
+        """Return those of the hosts ``names`` that ``job`` should use. This is all of them if all are bad."""
         names = list(names)
         untried = self.list_untried(job, names)
-        good = [name for name in untried if name not in self._bad_hosts]
-        trusted = [name for name in good if is_split or not self._suspects[name]]
-        return trusted or good or untried or names
+        trusted = [name for name in untried if is_split or not self._fails_similar_jobs(name, _identify(job))]
+        return trusted or untried or names
+
+    def _fails_similar_jobs(self, host: str, job: _Key) -> bool:
+        arms = [failed.arm for failed in self._causes[host] if failed.code == job.code]
+        return max(arms.count(job.arm), len(set(arms))) >= _MAX_FAILURES
 
     def list_untried(self, job: Job, names: Iterable[str]) -> list[str]:
-        """Return those of the hosts ``names`` on which ``job`` has not failed."""
-        return [name for name in names if (job.arm.name, job.seed) not in self._suspects[name]]
+        """Return those of the hosts ``names`` that are not bad, and on which ``job`` has not failed."""
+        key = _identify(job)
+        return [name for name in names if name not in self.bad_hosts and key not in self._causes[name]]
+
+    def find_full_disk(self, job: Job, outcome: Outcome) -> str | None:
+        """Return the host whose own disk was too full for the failed ``job``, or None."""
+        attempt = self._attempts[_identify(job)]
+        is_full = attempt.failed_host in attempt.own_disks and DISK_FULL.search(outcome.cause or "")
+        return attempt.failed_host if is_full else None
 
     def suspect_host(self, job: Job, outcome: Outcome) -> bool:
         """Record that ``job`` has failed with ``outcome``, and return whether its host may be the cause."""
-        history = self._histories[job.arm.name, job.seed]
-        host = history.first_error
-        if host is None or (job.arm.algorithm.name, job.arm.data.name) in self._failing_code:
+        key = _identify(job)
+        host = self._attempts[key].failed_host
+        if host is None or key.code in self._failing_code:
             return False
         if outcome.restartable:
-            history.killers.append(host)
-            if history.killers[-_KILLS_IN_A_ROW:] != [host] * _KILLS_IN_A_ROW:
+            self._killers[key].append(host)
+            if self._killers[key][-_MAX_FAILURES:] != [host] * _MAX_FAILURES:
                 return False
-        elif host in history.trained:
+        elif host in self._attempts[key].trained:
             return False
-        history.causes[host] = (outcome.cause or "the cause is unknown").splitlines()[0]
-        self._suspects[host].add((job.arm.name, job.seed))
+        self._causes[host][key] = (outcome.cause or "the cause is unknown").splitlines()[0]
         return True
 
     def clear_hosts(self, job: Job) -> None:
         """Record that ``job`` has failed for a reason of its own."""
-        history = self._histories.pop((job.arm.name, job.seed), _History())
-        for host in history.causes:
-            self._suspects[host].discard((job.arm.name, job.seed))
-        if len(history.causes) > 1:
-            self._failing_code.add((job.arm.algorithm.name, job.arm.data.name))
+        if len(self._pop_causes(job)) > 1:
+            self._failing_code.add(_identify(job).code)
 
     def confirm(self, job: Job, outcome: Outcome) -> list[str]:
         """Record that ``job`` is done, and return warnings about the other hosts on which it has failed."""
-        history = self._histories.pop((job.arm.name, job.seed), _History())
         warnings = []
-        for host, cause in sorted(history.causes.items()):
-            self._suspects[host].discard((job.arm.name, job.seed))
-            if host in outcome.placement or host in self._bad_hosts:
+        for host, cause in sorted(self._pop_causes(job).items()):
+            if host in outcome.placement or host in self.bad_hosts:
                 continue
             evidence = f"{job.spec.name} failed there but not on other hosts ({cause})"
-            if host in history.second_chances:
-                self._bad_hosts.add(host)
+            if host in self._second_chances:
+                self.bad_hosts[host] = evidence
                 warnings.append(f"host {host} is left out of the run, because {evidence}")
-            elif host not in self._second_chances:
+            else:
                 self._second_chances.add(host)
+                self._causes[host].clear()  # Its other jobs may have failed from the same transient error.
                 warnings.append(f"host {host} may be faulty, because {evidence}")
         return warnings
 
+    def _pop_causes(self, job: Job) -> dict[str, str]:
+        key = _identify(job)
+        return {host: causes.pop(key) for host, causes in self._causes.items() if key in causes}
 
-def _is_error_of_sender(message: protocol.FromAgent) -> bool:
-    """Return whether ``message`` reports a failure that no other host has caused."""
-    if isinstance(message, protocol.Failed):
-        return not (message.timed_out or message.deadlock)
-    if isinstance(message, protocol.Exited):
-        return message.status != 0
-    return isinstance(message, protocol.ErrorReport)
+
+def _identify(job: Job) -> _Key:
+    return _Key(job.arm.name, job.seed, (job.arm.algorithm.name, job.arm.data.name))

@@ -31,7 +31,7 @@ from decentral.launch.process.torch_children import can_fork_torch
 from decentral.launch.progress.display import Progress
 from decentral.launch.protocol import Evaluated, Note
 from decentral.launch.run_folder.manifest import Job, Outcome
-from decentral.launch.trainers.devices import choose_device
+from decentral.launch.trainers.devices import choose_device, list_gpu_warnings
 from decentral.launch.trainers.fingerprint import LARGE_MODEL_VALUES, check_compiled, compute_fingerprint
 from decentral.launch.trainers.local import load_learning, load_task
 from decentral.launch.user_code.late_files import ReadRecorder
@@ -201,6 +201,9 @@ class InlineExecutor(Executor):
                     nominal_ns = resumed.nominal_ns
                 nominal_ns = nominal_ns or learning.measured_ns()
                 setup = learning.describe_setup()
+                warnings = list_gpu_warnings(training, learning.loaded)
+                for warning in warnings:
+                    listener.note_once(str(notes.Note.warning(warning)))
                 learning = learning.on_device(self.tasks)
                 workload = build_workload(job.spec.world, learning, nominal_ns)
                 inline_job = create_inline_job(
@@ -221,7 +224,10 @@ class InlineExecutor(Executor):
                 outcome = Outcome("done", lost=tuple(inline_job.lost))
         if setup is None:
             return outcome
-        return replace(outcome, devices={"localhost": device}, training={"localhost": setup})
+        warnings += list_gpu_warnings(training, learning.loaded)
+        return replace(
+            outcome, devices={"localhost": device}, training={"localhost": setup}, warnings=warnings
+        )
 
     def _poll(self, display: Progress, interruption: Interruption) -> None:
         """Wait briefly for messages from the jobs' processes and handle them.

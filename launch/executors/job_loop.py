@@ -453,6 +453,8 @@ class JobLoop:
         match message:
             case protocol.JobLoaded():
                 self._loaded[name] = message
+                for warning in message.warnings:
+                    self._display.warn_about_hosts(warning)
                 if self._loaded.keys() >= self._connections.keys() and self._supervisor.state == "running":
                     return self._fork_workers()
             case protocol.FileChunk():

@@ -24,7 +24,7 @@ _SAMPLES_PER_ROUND = 17
 _SAMPLES_PER_MESSAGE = 1.7
 """Waiting for the timekeeper costs this many samples per round and per message."""
 _WORK_ERROR = 0.15
-"""The fraction by which one job typically takes longer than estimated. A whole job then delays its host."""
+"""The fraction by which one of several different jobs typically takes longer than estimated."""
 
 
 class SplitCost(NamedTuple):
@@ -149,8 +149,15 @@ def estimate_whole_time(
     jobs: Sequence[JobSpec],
     speeds: Mapping[str, float],
     core_speeds: Mapping[str, float] = MappingProxyType({}),
+    *,
+    with_errors: bool = True,
 ) -> float:
-    """Estimate how long ``jobs`` take if each runs entirely on one of the hosts with these ``speeds``."""
+    """Estimate how long ``jobs`` take if each runs entirely on one of the hosts with these ``speeds``.
+
+    ``with_errors`` allows for a job that takes longer than estimated, unless all jobs are of one kind.
+    """
+    kinds = {(job.arm.algorithm.name, estimate_work(job)) for job in jobs}
+    error = _WORK_ERROR if with_errors and len(kinds) > 1 else 0.0
     loads = dict.fromkeys(speeds, 0.0)
     errors = dict.fromkeys(speeds, 0.0)
     last_end = 0.0
@@ -158,7 +165,7 @@ def estimate_whole_time(
         name, end = _choose_by_load(job, speeds, loads, core_speeds)
         work = estimate_work(job)
         loads[name] += work
-        errors[name] = max(errors[name], _WORK_ERROR * work)
+        errors[name] = max(errors[name], error * work)
         last_end = max(last_end, end)
     return max(last_end, *((loads[name] + errors[name]) / speed for name, speed in speeds.items()))
 

@@ -79,7 +79,7 @@ def find_needed_data(jobs: Iterable[JobSpec]) -> NeededData:
                     name = dataset_name(relative if path.is_dir() else relative.parent)
                     if ".." not in relative.parts:
                         paths_by_name.setdefault(name, set()).add(relative)
-    datasets = (_describe_dataset(name, paths) for name, paths in sorted(paths_by_name.items()))
+    datasets = (describe_dataset(name, data_folder(), paths) for name, paths in sorted(paths_by_name.items()))
     return NeededData(tuple(datasets), tuple(sorted(fixed_folders)))
 
 
@@ -92,9 +92,8 @@ def _list_tasks_with_files(jobs: Iterable[JobSpec]) -> Iterator[Any]:
             yield task.dataset
 
 
-def _describe_dataset(name: str, paths: Iterable[Path]) -> Dataset:
-    """Describe the files and folders ``paths``, which are relative to the data folder."""
-    root = data_folder()
+def describe_dataset(name: str, root: Path, paths: Iterable[Path]) -> Dataset:
+    """Describe the files and folders ``paths``, which are relative to ``root``."""
     versions: dict[str, tuple[int, int]] = {}
     parts = []
     for path in sorted(path.as_posix() for path in paths):

@@ -29,7 +29,7 @@ import sysconfig
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -42,6 +42,7 @@ from packaging.utils import canonicalize_name
 
 from decentral.data.storage import DATASETS_VARIABLE
 from decentral.errors import PreflightError, join_with_and
+from decentral.files.atomic_write import DISK_FULL
 from decentral.launch.hosts import remote
 from decentral.launch.hosts.datasets import Dataset
 from decentral.launch.hosts.hosts import Host, HostKind
@@ -57,7 +58,7 @@ from decentral.launch.hosts.packages import (
 )
 from decentral.launch.hosts.requirements import find_version_mismatches
 from decentral.launch.hosts.software import CHECK, SENT_DATA_FOLDER, Software, list_data_folders
-from decentral.launch.hosts.transfer import Files, copy_files
+from decentral.launch.hosts.transfer import Files, copy_files, link_files
 from decentral.launch.hosts.wheels import DownloadFailed, Platform, WheelDownloader, pin_wheel
 from decentral.launch.user_code.user_modules import folder_variables
 from decentral.notes import Note
@@ -77,7 +78,6 @@ _LOCK_TIMEOUT_S = 3600.0
 """How long to wait for the lock on a host's folder. Another run may be copying packages over a slow link."""
 _WITHOUT_FILE_LOCK = threading.Lock()
 """Hosts whose folders cannot be locked take turns, because they may share one folder."""
-_DISK_FULL = re.compile("No space left|quota exceeded")
 _SAME_PYTHON_HINT = (
     f"install python3.{sys.version_info[1]} on the host, or set python = ... for the host to a Python that "
     "has the packages"
@@ -155,6 +155,7 @@ class DeploymentPlan:
         unmet_requirements: the requirements of decentral that the host's Python does not meet by itself.
         dataset_bytes: the bytes that the host lacks of each built-in dataset, by its key in ``copies``.
         skips_datasets: whether the host has neither nodes nor room for these datasets.
+        missing_files: a phrase for each file of the user's code that the host will lack.
     """
 
     host: Host
@@ -169,6 +170,7 @@ class DeploymentPlan:
     unmet_requirements: Sequence[str] = ()
     dataset_bytes: Mapping[str, int] = field(default_factory=dict)
     skips_datasets: bool = False
+    missing_files: Sequence[str] = ()
 
 
 def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: Software) -> DeploymentPlan:
@@ -181,9 +183,9 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     problems: list[str] = []
     copies: dict[str, tuple[str, Files]] = {}
     if copied:
-        code, module_folders = f"{folder}/code-{software.hash}", ()
+        code, module_folders = f"{folder}/{software.code_name}", ()
         if not facts["has_code"]:
-            code = f"{folder}/{_choose_name(f'code-{software.hash}', facts)}"
+            code = f"{folder}/{_choose_name(software.code_name, facts)}"
             copies[CODE] = code, software.files
     packages, pip = None, False
     versions = {name: version for name, version in facts["packages"].items() if name in software.versions}
@@ -220,7 +222,8 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     problems += [*extras_problems, *_find_data_problems(host, facts, data)]
     # The copy of --send-data includes the built-in datasets.
     datasets, dataset_copies, dataset_bytes = _plan_datasets(
-        facts, () if data_copy else software.needed_data.datasets
+        facts,
+        (*(() if data_copy else software.needed_data.datasets), *(software.own_datasets if copied else ())),
     )
     check_space = partial(_check_disk_space, facts, software, extras, pip=pip, copy=PACKAGES in copies)
     # A host without nodes must not stop the run. If an observer fails there, its job moves elsewhere.
@@ -255,7 +258,26 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
         unmet_requirements,
         dataset_bytes,
         skips_datasets,
+        [] if host.local else [*_list_missing_files(facts, software, copied=copied)],
     )
+
+
+def _list_missing_files(facts: Mapping[str, Any], software: Software, *, copied: bool) -> Iterator[str]:
+    """Yield a phrase for each file that the user's code reads, and that a host will lack."""
+    if copied and not software.own_datasets:
+        for root, name in software.user_modules.large_files:
+            yield f"{Path(root, name)}, which is too large to be copied with your code; add --send-data"
+    for path in facts.get("missing_paths", ()):
+        yield f"{path}, which your code reads; copy it there, or put it beside your module"
+
+
+def describe_missing_files(plans: Iterable[DeploymentPlan]) -> list[str]:
+    """Return a warning for each file that some hosts will lack."""
+    hosts: dict[str, list[str]] = {}
+    for plan in plans:
+        for phrase in plan.missing_files:
+            hosts.setdefault(phrase, []).append(plan.host.name)
+    return [f"{join_with_and(names)} will lack {phrase}" for phrase, names in hosts.items()]
 
 
 def _choose_name(name: str, facts: Mapping[str, Any]) -> str:
@@ -485,6 +507,7 @@ class RemoteStarter(remote.LocalStarter):
         with ExitStack() as logins:
             self._connections = logins.enter_context(self._connect_probes(remote_hosts, patient=False))
             plans = self._make_plans(hosts)
+            self.warnings = describe_missing_files(plans.values())
             for name in (name for name, plan in plans.items() if plan.skips_datasets):
                 report_progress(f"host {name} has no room for the datasets, so an observer would fail there")
             if pending_plans := [plan for plan in plans.values() if plan.copies or plan.pip]:
@@ -626,11 +649,16 @@ class _Deployment:
     def _fill_folders(self) -> list[str]:
         plan, name, paths = self.plan, self.plan.host.name, self.plan.paths
         messages, start_s = [], time.monotonic()
-        # An edited file of the code may have its old size and timestamp.
         sent_bytes = {
-            label: self._copy(label, *copy, by_content=label == CODE) for label, copy in plan.copies.items()
+            label: self._copy(label, *copy, by_content=False)
+            for label, copy in plan.copies.items()
+            if label != CODE
         }
         if CODE in plan.copies:
+            own = [dataset.name for dataset in self.software.own_datasets if dataset.name in paths.datasets]
+            link_files(self.connection, {name: f"{paths.datasets[name]}/{name}" for name in own}, paths.code)
+            # An edited file of the code may have its old size and timestamp.
+            self._copy(CODE, *plan.copies[CODE], by_content=True)
             self.connection.ask("precompile", folder=paths.code)
         if plan.pip or PACKAGES in plan.copies:
             self._install_environment()
@@ -662,7 +690,7 @@ class _Deployment:
         except remote.Absent as error:
             raise remote.Absent(f"copying {label} failed: {error}", error.reason) from error
         except remote.Unreachable as error:
-            hint = "; free space, or set folder for this host" if _DISK_FULL.search(str(error)) else ""
+            hint = "; free space, or set folder for this host" if DISK_FULL.search(str(error)) else ""
             raise remote.Unreachable(f"copying {label} failed: {error}{hint}") from error
 
     def _install_environment(self) -> None:

@@ -9,9 +9,9 @@ import numpy as np
 
 from decentral import FloatArray
 from decentral.errors import DecentralError
-from decentral.training.gpu import list_gpus
 from decentral.training.interfaces import Compilable, Sgd, Task, TorchClass
 from decentral.training.task_operations import operations_of
+from decentral.training.usable_gpus import explain_unusable_gpus, list_gpus
 
 GPUS_HEADER = "host", "GPU", "name", "training compared with the CPU"
 _SETTINGS = (
@@ -19,6 +19,8 @@ _SETTINGS = (
     Sgd(lr=0.01, batch=8, optimizer=TorchClass("Adam", {"eps": 1e-3}), gpu_slots=1),
 )
 """Settings for the batched and the eager engine. With a small ``eps``, Adam would amplify rounding errors."""
+_UNUSABLE = "unusable"
+"""Stands for the device in a result about GPUs that torch cannot use."""
 _STEPS = 3
 _TOLERANCE = 1e-3
 """The largest relative difference that counts as a rounding error."""
@@ -37,11 +39,14 @@ def check_gpus() -> list[GpuResult]:
     import torch
 
     gpus = list_gpus()
+    cause = explain_unusable_gpus()
+    unusable = [] if cause is None else [GpuResult(_UNUSABLE, "-", cause)]
     if not gpus:
-        return []
+        return unusable
     task = _create_task()
     expected = [*_train(task, "cpu")]
-    return [GpuResult(gpu, torch.cuda.get_device_name(gpu), _compare(task, gpu, expected)) for gpu in gpus]
+    results = [GpuResult(gpu, torch.cuda.get_device_name(gpu), _compare(task, gpu, expected)) for gpu in gpus]
+    return results + unusable
 
 
 def _create_task() -> Task:
@@ -101,7 +106,10 @@ def find_gpu_problems(results: Mapping[str, Sequence[GpuResult]], requested: set
     """Yield the problems that affect an experiment whose values of ``train.device`` are ``requested``."""
     for host, gpus in results.items():
         available = {"cpu", "auto"}
-        for gpu in gpus:
+        advice = (
+            "".join(f": {gpu.problem}" for gpu in gpus if gpu.device == _UNUSABLE) or " (docs/guides/gpu.md)"
+        )
+        for gpu in (gpu for gpu in gpus if gpu.device != _UNUSABLE):
             available |= {"cuda", gpu.device}
             if gpu.problem is not None and requested & {"auto", "cuda", gpu.device}:
                 yield (
@@ -109,4 +117,4 @@ def find_gpu_problems(results: Mapping[str, Sequence[GpuResult]], requested: set
                     "(docs/guides/gpu.md)"
                 )
         for device in sorted(requested - available):
-            yield f'host {host}: torch finds no GPU for train.device = "{device}" (docs/guides/gpu.md)'
+            yield f'host {host}: torch finds no GPU for train.device = "{device}"{advice}'

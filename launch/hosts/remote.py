@@ -149,11 +149,13 @@ class LocalStarter:
 
     Attributes:
         absent: the hosts that ``prepare`` has left out because they do not answer, each with a short reason.
+        warnings: the problems that ``prepare`` has found, but that need not stop the run.
     """
 
     def __init__(self, folders: Sequence[str] = ()) -> None:
         self._folders = folders
         self.absent: dict[str, str] = {}
+        self.warnings: list[str] = []
 
     def copy(self) -> LocalStarter:
         """Return an independent starter, with which another thread can start a host's agent again."""

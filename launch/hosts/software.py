@@ -7,7 +7,7 @@ import importlib.metadata
 import json
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -17,9 +17,11 @@ from typing import Any
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from decentral.data.storage import data_folder
 from decentral.errors import PreflightError
 from decentral.installed import LACKS_LINKS, PACKAGE
-from decentral.launch.hosts.datasets import NeededData
+from decentral.launch.experiment.run import JobSpec
+from decentral.launch.hosts.datasets import Dataset, NeededData, describe_dataset, find_needed_data
 from decentral.launch.hosts.hosts import DEFAULT_FOLDER, Host, HostKind
 from decentral.launch.hosts.packages import (
     NOT_NEEDED,
@@ -58,6 +60,8 @@ class Software:
     """The folder of datasets to copy to hosts that do not set ``data``, for ``--send-data``."""
     needed_data: NeededData = field(default_factory=NeededData)
     """The built-in datasets that the jobs read."""
+    own_datasets: tuple[Dataset, ...] = ()
+    """The large files of ``user_modules``, for ``--send-data``. A copy of the code has links to them."""
 
     @cached_property
     def required(self) -> list[Requirement]:
@@ -155,6 +159,13 @@ class Software:
     def hash(self) -> str:
         return hash_files(self.files)
 
+    @property
+    def code_name(self) -> str:
+        """The name of the code's folder on a host. It changes with the code and with the linked datasets."""
+        copies = "".join(dataset.copy_name for dataset in self.own_datasets)
+        suffix = hashlib.sha256(copies.encode()).hexdigest()[:8] if copies else ""
+        return f"code-{self.hash}{suffix}"
+
     def rehash(self) -> Software:
         """Return a copy with the same lists of files and packages, and the files' current hash."""
         result = copy(self)
@@ -181,6 +192,7 @@ class Software:
             "folder": folder,
             "files": self.files,  # grouped by their folder on the launcher
             "hash": self.hash,
+            "code_name": self.code_name,
             "shared": bool(kind.shared_disk_hint),  # on a shared disk, another user may own the code
             "packages": [
                 *self.versions,
@@ -196,9 +208,26 @@ class Software:
                     "parts": dataset.parts,
                 }
                 for dataset in self.needed_data.datasets
+            }
+            | {
+                dataset.name: {"folders": [], "copy": f"{folder}/{dataset.copy_name}", "parts": dataset.parts}
+                for dataset in self.own_datasets
             },
+            "paths": self.user_modules.absolute_paths,
             "folders": self.needed_data.fixed_folders,
         }
+
+
+def collect_software(jobs: Sequence[JobSpec], user_modules: UserModules, *, send_data: bool) -> Software:
+    """Return what the hosts need for ``jobs``. ``send_data`` is the option ``--send-data``."""
+    own = tuple(
+        describe_dataset(f"./{name}", Path(root), map(Path, list_module_files(Path(root, name))))
+        for root, name in user_modules.large_files
+        if send_data
+    )
+    sends_folder = send_data and (not own or data_folder().is_dir())
+    source = data_folder() if sends_folder else None
+    return Software(user_modules, data_source=source, needed_data=find_needed_data(jobs), own_datasets=own)
 
 
 def list_agent_files(root: Path) -> list[str]:

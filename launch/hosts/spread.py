@@ -152,10 +152,11 @@ def estimate_speedup(
     eligible: Sequence[str],
     *,
     costs: Mapping[str, SplitCost] = MappingProxyType({}),
+    with_errors: bool = True,
 ) -> float:
     """Estimate how many times as fast split ``jobs`` are as whole jobs on the ``eligible`` hosts.
 
-    ``costs`` holds the cost of a split by the arm's name.
+    ``costs`` holds the cost of a split by the arm's name. See ``estimate_whole_time`` for ``with_errors``.
     """
     speeds = estimate_speeds(max(jobs, key=estimate_work), hosts, facts)
     turns = plan_turns(jobs)
@@ -170,7 +171,8 @@ def estimate_speedup(
     split_time = estimate_split_time(
         jobs, speeds, [fractions[key] for key in keys], costs, min(used, default=1)
     )
-    return estimate_whole_time(jobs, {name: speeds[name] for name in eligible}, core_speeds) / split_time
+    whole_speeds = {name: speeds[name] for name in eligible}
+    return estimate_whole_time(jobs, whole_speeds, core_speeds, with_errors=with_errors) / split_time
 
 
 def _find_whole_job_hosts(

@@ -12,11 +12,12 @@ REFUSAL = re.compile(
 _ABSENT = re.compile(
     r"ssh: (connect to host|Could not resolve hostname) [^/]*|Connection timed out during banner exchange"
     r"|Timeout, server \S+ not responding|Connection to \S+ closed by remote host"
-    r"|client_loop: send disconnect[^/]*|Read from remote host [^/]*"
+    r"|Connection to \S+ port \d+ timed out|client_loop: send disconnect[^/]*|Read from remote host [^/]*"
 )
 _ABSENT_BEHIND_JUMP_HOST = "stdio forwarding failed"
 _DROPPED = re.compile(
-    r"(kex|ssh)_exchange_identification|Connection closed by UNKNOWN port 65535|Connection reset by \S+ port"
+    r"(kex|ssh)_exchange_identification|Connection (closed|reset) by \S+ port"
+    r"|banner exchange: Connection to \S+ port \d+: Broken pipe"
 )
 """How ssh reports a login that a busy sshd has dropped. An absent host behind a jump host prints this too."""
 DROPPED_REASON = "the connection was closed during the login"

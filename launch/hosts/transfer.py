@@ -68,6 +68,12 @@ def copy_files(
     return sent_bytes
 
 
+def link_files(connection: ProbeConnection, links: Mapping[str, str], target: str) -> None:
+    """Create symbolic links in the host's folder ``target``. ``links`` maps each name to a path there."""
+    if entries := [FileEntry(name, stat.S_IFLNK, link=path) for name, path in links.items()]:
+        connection.ask("receive", _TIMEOUT_S, folder=target, files=entries)
+
+
 def _describe(root: str, name: str, by_content: bool = False) -> FileEntry:
     """Describe the file or folder ``name`` in ``root``. If it is a symbolic link, describe its target."""
     path = os.path.join(root, name)

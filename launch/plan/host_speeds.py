@@ -207,5 +207,5 @@ def describe_slow_hosts(
         elif split:
             effect = "but the other hosts have no room for its nodes"
         if not split or facts[name].get("node_share", 1) != 1:
-            effect += "; if it is only briefly busy, set share = 1 in the hosts file"
+            effect += "; if it is only briefly busy, use --no-host-timing"
         yield f"host {name} trains {1 / speed:.1f} times slower than the fastest host, {effect}"

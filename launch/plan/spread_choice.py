@@ -113,9 +113,9 @@ def _check_gain(
     arms = {job.arm.name: job for job in jobs}
     sent = {name: _estimate_sent_bytes(job, hosts, facts) for name, job in arms.items()}
 
-    def estimate(link_bps: float) -> float:
+    def estimate(link_bps: float, *, with_errors: bool = True) -> float:
         costs = {name: _estimate_cost(job, sent[name], link_bps, work_per_s) for name, job in arms.items()}
-        return estimate_speedup(jobs, hosts, facts, eligible, costs=costs)
+        return estimate_speedup(jobs, hosts, facts, eligible, costs=costs, with_errors=with_errors)
 
     total_bytes = sum(sum(sent[job.arm.name]) * job.footprint.rounds for job in jobs)
     amount = f"about {format_bytes(total_bytes)}" if total_bytes else "their models"
@@ -125,10 +125,13 @@ def _check_gain(
     links = measurements.test_links(required=False)
     if links.problems:
         return SpreadChoice(eligible, links.problems[0])
-    if (speedup := estimate(links.bits_per_s)) < MIN_SPEEDUP:
+    if estimate(links.bits_per_s) < MIN_SPEEDUP:
         reason = f"split jobs would send {amount} over links of {links.bits_per_s / 1e6:.0f} Mbit/s"
         return SpreadChoice(eligible, reason)
-    return SpreadChoice(eligible, f"that should be {speedup:.1f} times as fast as whole jobs", is_split=True)
+    reason = "whole jobs of different kinds would not end together"
+    if (speedup := estimate(links.bits_per_s, with_errors=False)) >= MIN_SPEEDUP:
+        reason = f"that should be {speedup:.1f} times as fast as whole jobs"
+    return SpreadChoice(eligible, reason, is_split=True)
 
 
 def _find_fastest_sample_s(

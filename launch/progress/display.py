@@ -28,7 +28,7 @@ from rich.text import Text
 
 from decentral.errors import PreflightError
 from decentral.launch.progress.job_length import JobLength
-from decentral.launch.progress.pace import RecentPace, Work
+from decentral.launch.progress.pace import JobPace, RecentPace, Work
 from decentral.launch.run_folder.folder import RunFolder
 from decentral.membership import ALWAYS_COUNTS, Membership
 from decentral.notes import Note
@@ -108,6 +108,8 @@ class JobProgress:
     by_rounds: bool = False
     """Whether nodes are evaluated after common rounds instead of at common emulated times."""
     hosts: dict[str, HostProgress] = field(default_factory=dict)
+    only_host: str = ""  # the host of a whole job, if the run has several hosts
+    pace: JobPace = field(default_factory=JobPace)
     stalls: dict[int, dict[str, Any]] = field(default_factory=dict)
     lost: set[int] = field(default_factory=set)
     past_stalls: list[dict[str, Any]] = field(default_factory=list)
@@ -240,24 +242,15 @@ class JobProgress:
         hosts, present = len(self.hosts), self.count_host_states().total()
         return f"{hosts} hosts" if present == hosts else f"{present} of {hosts} hosts"
 
-    def host_summary(self) -> list[str]:
-        """Return lines that summarize the hosts of this job.
+    def format_place(self) -> str:
+        """Format where the job runs, as in `` on h2``. The result is empty if the run has only one host."""
+        place = self.format_host_count() if len(self.hosts) > 1 else self.only_host
+        return place and f" on {place}"
 
-        The first line looks like ``10 hosts: slowest h7 at round 31, fastest h2 at round 40``. Each further
-        line describes a host whose state, such as ``loading``, differs from the state of most hosts.
-        """
-        present = [name for name, host in self.hosts.items() if host.state != LOST]
-        rounds = {name: reached for name in present if (reached := self.rounds_of(name))}
-        extremes = ""
-        if rounds:
-            slow = min(rounds, key=lambda name: min(rounds[name]))
-            fast = max(rounds, key=lambda name: max(rounds[name]))
-            extremes = (
-                f": slowest {slow} at round {min(rounds[slow])}, fastest {fast} at round {max(rounds[fast])}"
-            )
+    def host_summary(self) -> list[str]:
+        """Return a line for each host whose state, such as ``loading``, differs from that of most hosts."""
         usual = {state for state, _ in self.count_host_states().most_common(1)}
-        unusual = [self.format_host(name) for name, host in self.hosts.items() if host.state not in usual]
-        return [f"{self.format_host_count()}{extremes}", *unusual]
+        return [self.format_host(name) for name, host in self.hosts.items() if host.state not in usual]
 
 
 MAX_JOBS_FOR_IMMEDIATE_REDRAW = 4
@@ -310,6 +303,9 @@ class Progress:
         """The hosts that have missed several heartbeats, and that the launcher is still waiting for."""
         self.refused_logins: Mapping[str, str] = {}
         """The reason that ssh gives for each lost host that refuses a new login."""
+        self.left_out_hosts: Mapping[str, str] = {}
+        """The reason why each host that gets no jobs is left out."""
+        self.has_several_hosts = False
         self.host_differences: list[str] = []
         """The notes about hosts that compute different results, until the manifest has stored them."""
         self.jobs_may_stop = False
@@ -405,6 +401,8 @@ class Progress:
         self._selected.hosts = {
             name: HostProgress(host_workers, self.now()) for name, host_workers in workers.items()
         }
+        if self.has_several_hosts and len(workers) == 1:
+            (self._selected.only_host,) = workers
         self._selected.announced_state = "starting"
         self.tick(changed=len(workers) > 1)
 
@@ -460,7 +458,10 @@ class Progress:
 
     def progress(self, node: int, round_: int, train_loss: float | None) -> None:
         """Record that ``node`` has finished ``round_`` rounds. A late event never lowers the count."""
-        self._selected.record_rounds(node, round_)
+        job = self._selected
+        job.record_rounds(node, round_)
+        if not job.pace.has_started and job.rounds.total() - job.rounds_before_resume >= job.nodes > 0:
+            job.pace.start(self.now(), job.rounds.total() / job.nodes)
         if train_loss is not None and not isnan(train_loss):
             self._selected.losses[node] = train_loss
         self.tick()
@@ -499,7 +500,7 @@ class Progress:
             self._end_stall(job, worker)
         job.state, job.message, job.ended_s, job.losses = state, message, self.now(), {}
         parts = (
-            f"{state} after {format_duration(job.ended_s - job.started_s)}",
+            f"{state} after {format_duration(job.ended_s - job.started_s)}{job.format_place()}",
             job.format_metric(with_time=True),
             message,
         )
@@ -566,7 +567,7 @@ class Progress:
         The estimate assumes that running jobs keep the recent pace. Waiting jobs may belong to other arms.
         Once a job has finished, they are therefore expected to have the average pace since the run was
         started or resumed. If jobs can stop at the target, the remaining jobs are expected to run all their
-        rounds.
+        rounds. The estimate is never below what the slowest running job needs at its own pace.
         """
         new_rounds = [
             (job, job.rounds.total() - job.rounds_before_resume) for job in self.jobs.values() if job.rounds
@@ -578,17 +579,21 @@ class Progress:
         )
         if work.rounds < 1:  # So far, start-up dominates.
             return ""
-        running_steps, waiting_steps = self._count_remaining_steps()
+        running, waiting_steps = self._count_remaining_steps()
+        running_steps = sum(steps for _, steps in running)
         if running_steps + waiting_steps in (0, inf):
             return ""
         recent_step_s = self._pace.measure_seconds_per_step(work)
         has_finished_job = any(job.state == "done" for job, _ in new_rounds)
         waiting_step_s = work.elapsed_s / work.steps if has_finished_job else recent_step_s
         left_s = running_steps * recent_step_s + waiting_steps * waiting_step_s
+        for job, steps in running:
+            round_s = job.pace.measure_round_s(self.now(), job.rounds.total() / job.nodes)
+            left_s = max(left_s, round_s * steps / job.length.steps / job.nodes)
         return f"{'at most ' * self.jobs_may_stop}about {format_duration(left_s)} left"
 
-    def _count_remaining_steps(self) -> tuple[float, float]:
-        """Return the local steps left for the running jobs and for the waiting jobs, or inf if unknown.
+    def _count_remaining_steps(self) -> tuple[list[tuple[JobProgress, float]], float]:
+        """Return the local steps left for each running job and for all waiting jobs, or inf if unknown.
 
         Until its evaluations predict its length, a job is expected to be as long as another job of its arm.
         If nothing else is known, it is expected to be as long as the average finished job.
@@ -599,17 +604,18 @@ class Progress:
         examples = [job for job in self.running_jobs() if job.projected_rounds]
         examples += [] if self.jobs_may_stop else finished
         rounds_by_arm = {job.arm: job.count_expected_rounds() for job in examples}
-        running_steps = waiting_steps = 0.0
+        running = []
+        waiting_steps = 0.0
         for job in jobs:
             if job.ended_s is None:
                 like_others = 0 if job.projected_rounds else rounds_by_arm.get(job.arm, 0)
                 total_steps = (like_others or job.count_expected_rounds()) * job.length.steps or usual_steps
                 steps = max(0.0, total_steps - job.rounds.total() * job.length.steps)
                 if job.state == "running":
-                    running_steps += steps
+                    running.append((job, steps))
                 else:
                     waiting_steps += steps
-        return running_steps, waiting_steps
+        return running, waiting_steps
 
     def _end_stall(self, job: JobProgress, worker: int) -> None:
         if (stall := job.stalls.pop(worker, None)) is not None:
@@ -669,7 +675,7 @@ class PlainLines(View):
         self._reported_s = progress.now()
         left = progress.format_remaining() or ("time left unknown" if progress.fraction_done() < 1 else "")
         for job in progress.running_jobs():
-            parts = job.format_rounds(), job.format_metric(with_time=True), left
+            parts = job.format_rounds() + job.format_place(), job.format_metric(with_time=True), left
             hosts = job.host_summary() if len(job.hosts) > 1 else []
             self.show_message(progress, f"{progress.format_title(job)}: {', '.join(filter(None, parts))}")
             for line in hosts:
@@ -830,8 +836,10 @@ def _build_state_cell(jobs: Sequence[JobProgress]) -> Text:
             seed_label = f"seed {job.seed} " if len(jobs) > 1 else ""
             reason = f": {job.message.splitlines()[0]}" if job.message else ""
             return Text(f"{seed_label}{job.state}{reason}", "bold red", no_wrap=True, overflow="ellipsis")
-    unfinished = [job.state for job in jobs if job.state != "done"]
-    return Text("running" if "running" in unfinished else unfinished[0] if unfinished else "done")
+    if running := [*filter(_is_running, jobs)]:
+        hosts = ", ".join(dict.fromkeys(job.only_host for job in running if job.only_host))
+        return Text(f"running on {hosts}" if hosts else "running")
+    return Text("done" if all(job.state == "done" for job in jobs) else "waiting")
 
 
 def _is_running(job: JobProgress) -> bool:
@@ -861,6 +869,8 @@ class LiveFile(View):
             "job": running[0] if running else None,
             "others": running[1:],  # the other jobs that run at the same time
             "refused_logins": progress.refused_logins,
+            "left_out_hosts": progress.left_out_hosts,
+            "time_left": progress.format_remaining(),
         }
         with suppress(PreflightError):  # only a failure to write the logs should end the run
             # frequent, so not flushed to disk

@@ -41,3 +41,25 @@ class RecentPace:
         ):
             samples.popleft()
         return (work.elapsed_s - samples[0].elapsed_s) / (work.steps - samples[0].steps)
+
+
+class JobPace:
+    """Tracks the pace of one job from the end of its first round, so that its start-up does not count."""
+
+    def __init__(self) -> None:
+        self.has_started = False
+        self._start = Work()
+        self._recent = RecentPace()
+
+    def start(self, now_s: float, rounds: float) -> None:
+        self.has_started = True
+        self._start = Work(now_s, rounds)
+
+    def measure_round_s(self, now_s: float, rounds: float) -> float:
+        """Return the recent seconds per round, or 0 until the job has finished a further round."""
+        new_rounds = rounds - self._start.rounds
+        if not self.has_started or new_rounds < 1:
+            return 0.0
+        return self._recent.measure_seconds_per_step(
+            Work(now_s - self._start.elapsed_s, new_rounds, new_rounds)
+        )

@@ -413,6 +413,10 @@ def _live_lines(status: RunStatus, live: dict[str, Any], now_s: float) -> Iterat
             )
         for stall in job["stalls"]:
             yield f"  stalled  {stall['name']} {stall['what']} (for {now_s - stall['since_s']:.0f} s so far)"
+    if time_left := live.get("time_left"):
+        yield f"  time     {time_left}"
+    for name, reason in live.get("left_out_hosts", {}).items():
+        yield f"  host     {name}: left out, because {reason}"
     for name, reason in live.get("refused_logins", {}).items():
         yield f"  host     {name}: the login is refused: {reason}"
     if now_s - live["written_s"] > STALE_WARNING_S:

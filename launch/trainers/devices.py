@@ -8,9 +8,10 @@ from collections.abc import Sequence
 
 from decentral.errors import ConfigError, PreflightError, format_problem
 from decentral.launch.experiment.run import TrainingSpec
-from decentral.training.gpu import list_gpus
+from decentral.training.determinism import pop_warnings
 from decentral.training.interfaces import LoadedTask
 from decentral.training.task_operations import operations_of
+from decentral.training.usable_gpus import explain_unusable_gpus, list_gpus
 
 
 def find_devices(training: TrainingSpec, loaded: LoadedTask) -> list[str]:
@@ -44,11 +45,25 @@ def _describe_missing_gpu(requested: str, count: int) -> str:
     if "CUDA_VISIBLE_DEVICES" in os.environ:
         expectation += f' with CUDA_VISIBLE_DEVICES="{os.environ["CUDA_VISIBLE_DEVICES"]}"'
     advice = 'install a CUDA build of torch there, or use "auto", which uses the CPU if there is no GPU'
-    if count:
+    if torch.version.cuda is not None:
+        advice = 'check with nvidia-smi that it has a GPU and a driver, or use "auto"'
+    if (cause := explain_unusable_gpus()) is not None:
+        advice = cause
+    elif count:
         advice = 'the visible GPUs are numbered from 0, and "cuda" uses all of them'
     elif "SLURM_JOB_ID" in os.environ:
         advice = f"request GPUs from Slurm with --gres=gpu:1, or {advice}"
     return format_problem("train.device", requested, expectation, advice)
+
+
+def list_gpu_warnings(training: TrainingSpec, loaded: LoadedTask) -> list[str]:
+    """Return warnings about a GPU that is left out, and about the nondeterministic steps that have run."""
+    if training.train.device == "cpu" or training.untrained or not operations_of(loaded).is_torch_model:
+        return []
+    if training.train.device not in ("auto", "cuda") or (cause := explain_unusable_gpus()) is None:
+        return pop_warnings()
+    effect = "leaves out a GPU" if list_gpus() else "trains on the CPU, although it has a GPU"
+    return [f"host {platform.node()} {effect}: {cause}", *pop_warnings()]
 
 
 def choose_device(training: TrainingSpec, loaded: LoadedTask, in_use: Sequence[str] = ()) -> str:

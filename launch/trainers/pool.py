@@ -50,7 +50,7 @@ from decentral.launch.protocol import (
 from decentral.launch.trainers import learner_export
 from decentral.launch.trainers.client import RemoteLearning, TrainerConnection
 from decentral.launch.trainers.data_summary import DataSummary, summarize_data
-from decentral.launch.trainers.devices import find_devices
+from decentral.launch.trainers.devices import find_devices, list_gpu_warnings
 from decentral.launch.trainers.dispatch import Dispatcher, PendingRequest, PoolJob, TrainerProcess
 from decentral.launch.trainers.fingerprint import compute_fingerprint
 from decentral.launch.trainers.local import load_learning, load_task
@@ -62,8 +62,8 @@ from decentral.launch.trainers.trainer_process import run_trainer
 from decentral.launch.user_code.user_modules import import_user_modules
 from decentral.training.engines.batched import MAX_BATCHED_MODELS
 from decentral.training.evaluation_cache import EvaluationCache
-from decentral.training.gpu import list_gpus
 from decentral.training.interfaces import LoadedTask
+from decentral.training.usable_gpus import list_gpus
 from decentral.transport.channels import Channel
 
 POOL_EXIT_TIMEOUT_S = 0.3
@@ -314,7 +314,11 @@ class TrainerPool:
             threads=training.train.threads if learning.torch_model else 1,
         )
         loaded = JobLoaded(
-            learning.measured_ns(), host_fingerprint, job_devices, setup=learning.describe_setup(job_devices)
+            learning.measured_ns(),
+            host_fingerprint,
+            job_devices,
+            setup=learning.describe_setup(job_devices),
+            warnings=list_gpu_warnings(training, learning.loaded),
         )
         if command.summarize_data:
             loaded = loaded._replace(data=summarize_data(training, lambda: learning.loaded, self._summaries))

@@ -77,8 +77,7 @@ def collect_user_code(arms: Sequence[Arm]) -> UserCode | None:
             inventory.add_script(*extract_script(in_script))
         if inventory.problem is not None:
             return UserCode(problem=inventory.problem)
-        inputs = {Path(path).expanduser().resolve() for arm in arms for _, path in list_input_files(arm)}
-        return inventory.finish(inputs) if inventory.sources else None
+        return inventory.finish(inventory.inputs) if inventory.sources else None
     except ConfigError as error:
         return UserCode(problem=str(error))
     except OSError as error:
@@ -137,6 +136,7 @@ class Inventory:
     """
 
     def __init__(self, arms: Iterable[Arm]) -> None:
+        arms = self._arms = list(arms)
         self.sources: dict[Path, bytes] = {}
         self.modules: dict[str, tuple[str, bytes]] = {}
         self.imports: set[str] = set()
@@ -158,6 +158,11 @@ class Inventory:
         while self._prefixes and (candidates := self._guess_computed_imports() - self.imports):
             for module in sorted(candidates):
                 self.add_module(module)
+
+    @cached_property
+    def inputs(self) -> set[Path]:
+        """The files that the experiment's keys name, such as traces. They are copied separately."""
+        return {Path(path).expanduser().resolve() for arm in self._arms for _, path in list_input_files(arm)}
 
     @cached_property
     def _loaded(self) -> dict[str, str]:
@@ -197,11 +202,38 @@ class Inventory:
 
     def list_files_in(self, root: Path) -> list[str]:
         """Return the small files below ``root`` that the code has read, or names and may read later."""
+        files, _ = select_files(self._find_files_in(root), {root}, root)
+        return sorted(path.relative_to(root).as_posix() for path in files)
+
+    def list_data_in(self, root: Path) -> list[str]:
+        """Return the large files and the data folders in ``root``, which ``list_files_in`` leaves out."""
+        paths = {path for path in self._find_files_in(root) - {*self.sources} if self._is_users_data(path)}
+        files, omitted = select_files(paths, {root}, root)
+        listed = {Path(folder.path) for folder in self._find_data_folders({*self.roots.values()})}
+        listed = {folder for folder in listed if folder.is_relative_to(root)}
+        omitted += _describe_data_folders(listed, {*files}, omitted, {root}, root)
+        return sorted({each["place"] for each in omitted if "secret" not in each["reason"]} - {*self.roots})
+
+    def list_absolute_paths(self) -> list[str]:
+        """Return the files and folders that the code has read at a place that does not move with the code."""
+        roots = {root.resolve() for root in self.roots.values()}
+        paths = {
+            Path(file.path)
+            for file in self._opened
+            if os.path.isabs(file.written_as)
+            if file.written_as in self._strings
+            or not any(map(Path(file.path).resolve().is_relative_to, roots))
+        }
+        visible = (path for path in _select_outermost(paths) if not _may_be_secret(path, Path(path.anchor)))
+        return sorted(map(str, filter(self._is_users_data, visible)))[:MAX_OPENED_FILES]
+
+    def _is_users_data(self, path: Path) -> bool:
+        return not is_provided(path) and path.resolve() not in self.inputs
+
+    def _find_files_in(self, root: Path) -> set[Path]:
         names = {*self._strings, *(file.path for file in self._opened)}
         paths = {Path(os.path.abspath(root / name)) for name in names if os.path.isfile(root / name)}
-        readable = {path for path in paths if path.is_relative_to(root) and os.access(path, os.R_OK)}
-        files, _ = select_files(readable, {root}, root)
-        return sorted(path.relative_to(root).as_posix() for path in files)
+        return {path for path in paths if path.is_relative_to(root) and os.access(path, os.R_OK)}
 
     def add_module(self, name: str) -> None:
         """Add the module with the dotted ``name`` and its parent packages, if they belong to the user."""

@@ -72,6 +72,10 @@ class UserModules:
     """The installed modules that tasks list in ``required_modules``, because they import them lazily."""
     other_files: tuple[tuple[str, str], ...] = ()
     """The small files that the modules read, each as the folder of a module and a path inside it."""
+    large_files: tuple[tuple[str, str], ...] = ()
+    """The large files and the data folders beside the modules, in the same form."""
+    absolute_paths: tuple[str, ...] = ()
+    """The files and folders that the modules read elsewhere. They are never copied."""
 
     @property
     def files(self) -> dict[str, list[str]]:
@@ -127,7 +131,10 @@ def find_user_modules(arms: Iterable[Arm]) -> UserModules:
             required.update(getattr(resolve("task", task), "required_modules", ()))
     folders = sorted({module.root for module in modules if module.files})
     beside = tuple((str(root), name) for root in folders for name in inventory.list_files_in(root.resolve()))
-    return UserModules(modules, imports, tuple(sorted(required)), beside)
+    large = tuple((str(root), name) for root in folders for name in inventory.list_data_in(root.resolve()))
+    return UserModules(
+        modules, imports, tuple(sorted(required)), beside, large, (*inventory.list_absolute_paths(),)
+    )
 
 
 def named_modules(arms: Iterable[Arm]) -> set[str]:
@@ -261,8 +268,14 @@ def import_user_modules(modules: Iterable[str]) -> None:
             importlib.import_module(module)
         except IMPORT_FAILURES as error:
             cause = f"{type(error).__name__}: {error}".replace("\n", " ")
-            raise PreflightError(
-                f"module {module} cannot be imported by {sys.executable} ({cause}); install what it "
-                "needs there, set python = ... for this host to a Python that has it, or import its "
-                "neighboring modules at the top of the file"
-            ) from error
+            advice = (
+                "install what it needs there, set python = ... for this host to a Python that has it, or "
+                "import its neighboring modules at the top of the file"
+            )
+            if isinstance(error, FileNotFoundError):
+                advice = (
+                    "a large file beside your module is copied only with --send-data, and a file with an "
+                    "absolute path must exist on every host"
+                )
+            problem = f"module {module} cannot be imported by {sys.executable} ({cause})"
+            raise PreflightError(f"{problem}; {advice}") from error

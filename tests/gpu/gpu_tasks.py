@@ -1,6 +1,8 @@
 """Custom tasks as users write them, with constants on the CPU or on the GPU."""
 
 import time
+from dataclasses import dataclass
+from typing import ClassVar
 
 import numpy as np
 import torch
@@ -94,3 +96,43 @@ SHARED_BACKBONE = task(model=lambda: nn.Sequential(BACKBONE, nn.Tanh(), nn.Linea
 WIDE = task(model=wide, train=(X, Y), test=(X[:1024], Y[:1024]))
 SQUARE = task(model=lambda: nn.Sequential(nn.Linear(8, 500), nn.Linear(500, 500), nn.Linear(500, 2)), **DATA)
 WAITING = task(model=batch_norm, prepare=wait_on_gpu, **DATA)
+
+
+class TwoSteps(nn.Module):
+    """Reads a sample as a sequence of two steps."""
+
+    def __init__(self, layer):
+        super().__init__()
+        self.layer = layer
+        self.head = nn.Linear(8, 2)
+
+    def forward(self, inputs):
+        states = self.layer(inputs.reshape(-1, 2, 4))
+        return self.head((states[0] if isinstance(states, tuple) else states).flatten(1))
+
+
+def pooled():
+    layers = nn.Unflatten(1, (2, 2, 2)), nn.AdaptiveMaxPool2d((2, 1)), nn.Flatten()
+    return nn.Sequential(nn.Linear(8, 8), *layers, nn.Linear(4, 2))
+
+
+def gradient_norm(model, inputs, targets):
+    nn.functional.cross_entropy(model(inputs), targets).backward()
+    return torch.cat([parameter.grad.flatten() for parameter in model.parameters()]).norm()
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecordsGradient:
+    synchronous: ClassVar[bool] = False
+    uses_torch: ClassVar[bool] = True
+    local_steps: int
+
+    def run(self, node):
+        for _ in node.rounds():
+            node.train(self.local_steps)
+            node.record(norm=node.compute(gradient_norm, node.next_batch(), cost=1))
+
+
+ATTENTION = task(model=lambda: TwoSteps(nn.TransformerEncoderLayer(4, 2, 4, batch_first=True)), **DATA)
+RECURRENT = task(model=lambda: TwoSteps(nn.LSTM(4, 4, batch_first=True)), **DATA)
+POOLED = task(model=pooled, **DATA)

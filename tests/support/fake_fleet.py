@@ -135,7 +135,9 @@ class Fleet:
     ) -> None:
         """Connect to ``hosts``, by default a and b. ``whole_jobs`` names those that run whole jobs."""
         listing = Hosts(hosts=hosts or (Host(name="a"), Host(name="b")), source="hosts.toml")
-        starter: Any = SimpleNamespace(prepare=lambda *_: nullcontext(), cancel=None, absent=absent or {})
+        starter: Any = SimpleNamespace(
+            prepare=lambda *_: nullcontext(), cancel=None, absent=absent or {}, warnings=[]
+        )
         self.executor = ClusterExecutor(listing, starter)
         if recovers:
             self.executor = RecoveringExecutor(listing, starter, timeout_s=TIMEOUT_S)

@@ -20,6 +20,7 @@ import numpy as np
 from decentral import AnyArray, FloatArray, IntArray
 from decentral.errors import raise_if_out_of_memory
 from decentral.training.batches import DataSplit, Prepare
+from decentral.training.determinism import run_deterministically
 from decentral.training.engines.engine import EngineLearner
 from decentral.training.flat_model import FlatModel, draw_initial_model, tensor_views
 from decentral.training.gpu import explain_gpu_memory, has_room
@@ -277,9 +278,13 @@ class BatchedEngine:
 
         *values, inputs, targets, weights = tensors
         leaves = [value.detach().requires_grad_() for value in values]
-        losses = vmap(model_loss)(leaves, inputs, targets, weights)
-        # The models' losses are independent, so the gradient of their sum gives each model's gradient.
-        return [losses.detach(), *torch.autograd.grad(losses.sum(), leaves)]
+
+        def step() -> list[torch.Tensor]:
+            losses = vmap(model_loss)(leaves, inputs, targets, weights)
+            # The models' losses are independent, so the gradient of their sum gives each model's gradient.
+            return [losses.detach(), *torch.autograd.grad(losses.sum(), leaves)]
+
+        return run_deterministically(step, self._module, self.device)
 
     def _unflatten(self, vectors: FloatArray | torch.Tensor, slots: int) -> list[torch.Tensor]:
         """Convert the parameter vectors of several models into one tensor per parameter of the module.

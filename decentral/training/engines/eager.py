@@ -16,6 +16,7 @@ import numpy as np
 from decentral import AnyArray, FloatArray, IntArray
 from decentral.seeding import Seeds
 from decentral.training.batches import DataSplit, Prepare
+from decentral.training.determinism import run_deterministically
 from decentral.training.engines.engine import EngineLearner
 from decentral.training.flat_model import FlatModel
 from decentral.training.gpu import explain_gpu_memory, has_room
@@ -201,9 +202,7 @@ class EagerLearner(EngineLearner):
             for name, generator in generators.items():
                 set_state(generator, self._generator_states[name])
             for inputs, targets in self._iter_batches(steps, rng):
-                model.module.zero_grad()
-                loss = self._compute_loss(inputs, targets, step_loss)
-                loss.backward()  # type: ignore[no-untyped-call]
+                loss = self._run_passes(inputs, targets, step_loss)
                 self._optimizer.step()
                 losses.append(loss.detach())
                 if poll is not None:
@@ -251,12 +250,28 @@ class EagerLearner(EngineLearner):
             for index, generator in enumerate(model.generators):
                 reseed(generator, Seeds(seed).integer("generator", index))
             [(inputs, targets)] = model.samples.read(self._samples, self._shard[samples], [len(samples)])
-            model.module.zero_grad()
-            loss = self._compute_loss(inputs, targets)
-            if backward:
-                loss.backward()  # type: ignore[no-untyped-call]
+            loss = self._run_passes(inputs, targets, backward=backward)
         model.check_state()
         return float(loss.item())
+
+    def _run_passes(
+        self,
+        inputs: torch.Tensor,
+        targets: torch.Tensor,
+        step_loss: StepLoss | None = None,
+        *,
+        backward: bool = True,
+    ) -> torch.Tensor:
+        """Return the loss of a batch. With ``backward``, the module then holds its gradient."""
+
+        def step() -> torch.Tensor:
+            self._model.module.zero_grad()
+            loss = self._compute_loss(inputs, targets, step_loss)
+            if backward:
+                loss.backward()  # type: ignore[no-untyped-call]
+            return loss
+
+        return run_deterministically(step, self._model.module, self._model.device)
 
     def _bind_loss(self, seed: int) -> AbstractContextManager[StepLoss | None]:
         if self.functions is None or self._loss_call is None:

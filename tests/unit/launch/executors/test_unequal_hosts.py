@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 from collections import Counter
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+from decentral.files.atomic_write import make_write_error
 from decentral.launch import protocol
 from decentral.launch.hosts.hosts import Host
 from decentral.launch.hosts.placement_plan import PlacementPlan, StoredPlacement
@@ -175,6 +178,9 @@ def test_an_absent_host_is_left_out_with_one_warning(fleet):
     fleet.start(Host(name="a"), Host(name="b"), Host(name="c"), absent={"b": "no route to host"})
     assert fleet.start_job() == fleet.start_job() == ["a", "c"]
     text = "host b does not answer, and is left out of the run (no route to host)"
+    text += "; to use it once it is back, stop the run and resume it"
+    fleet.poll()
+    assert fleet.display.left_out_hosts == {"b": "it did not answer at the start (no route to host)"}
     assert fleet.display.notes == [f"WARNING: {text}"]
     assert set(fleet.display.host_differences) == {text}
 
@@ -187,3 +193,52 @@ def test_a_host_stays_in_use_after_a_transient_error(whole, fleet):
     assert {name for loop in fleet.loops[-8:] for name in loop.hosts} == set("abc")
     if not whole:  # Only the job that has failed avoids the host.
         assert sum(len(loop.hosts) < 3 for loop in fleet.loops) == 1
+
+
+def fail_at_once(fleet, loop):
+    fleet.send(loop.hosts[0], fleet.loops.index(loop) + 1, ERRORS[:1])
+    loop.end("failed", "no data", 2)
+    fleet.clock.now_s = 0
+    return fleet.wait_for_outcome()
+
+
+def test_a_host_takes_healthy_jobs_while_a_failed_job_waits_for_the_other_hosts(fleet):
+    start_hosts(fleet, "abc", whole=True, cores=1)
+    bugs = [make_job(fleet.folder, seed, name="bug") for seed in range(3)]
+    waiting = bugs + [make_job(fleet.folder, seed, name="healthy") for seed in range(20)]
+    start_waiting(fleet, waiting)
+    places = len(list_running(fleet))
+    while failing := [loop for loop in list_running(fleet) if loop.job.arm.name == "bug"]:
+        if fail_at_once(fleet, failing[0]).host_lost:
+            waiting.insert(0, failing[0].job)
+        start_waiting(fleet, waiting)
+        assert len(list_running(fleet)) == places
+
+
+@pytest.mark.parametrize("key", ["seed", "arm"])
+def test_a_broken_host_does_not_take_the_queue_while_the_others_are_busy(key, fleet):
+    start_hosts(fleet, "ab", whole=True, cores=1)
+    waiting = [make_job(fleet.folder, i, name=f"arm {i * (key == 'arm')}") for i in range(50)]
+    start_waiting(fleet, waiting)
+    while failing := [loop for loop in list_running(fleet) if loop.hosts == ["a"]]:
+        assert fail_at_once(fleet, failing[0]).host_lost
+        waiting.insert(0, failing[0].job)
+        start_waiting(fleet, waiting)
+    assert sum(loop.hosts == ["a"] for loop in fleet.loops) <= 4
+
+
+@pytest.mark.parametrize("whole", [True, False])
+@pytest.mark.parametrize("has_own_disk", [True, False])
+def test_a_host_whose_own_disk_is_full_gets_no_more_jobs(has_own_disk, whole, fleet):
+    start_hosts(fleet, "abc", whole=whole, cores=1)
+    assert "a" in fleet.start_job()
+    cause = str(make_write_error(Path("/scratch/log"), OSError(errno.ENOSPC, "No space left on device")))
+    loaded = protocol.JobLoaded(0, (0.0, "", ""), [], separate_folder=has_own_disk)
+    fleet.send("a", 1, [loaded, protocol.RoundDone(0, 1, None), protocol.Failed(0, cause)])
+    fleet.loops[0].end("failed", cause, 4)
+    outcome = fleet.wait_for_outcome()
+    assert outcome.host_lost == has_own_disk
+    assert ("set folder for this host" in outcome.cause) == has_own_disk
+    assert ("--out" in outcome.cause) != has_own_disk
+    assert run_jobs(fleet, 9, lambda name: []) == ["done"] * 9
+    assert any("a" in loop.hosts for loop in fleet.loops[1:]) != has_own_disk

@@ -59,6 +59,10 @@ def prepare(starter: RemoteStarter, *hosts: Host, report: Callable[[str], None] 
     [
         (CLOSED, DROPPED_REASON),
         (RESET, DROPPED_REASON),
+        ("Connection closed by 10.0.0.1 port 22", DROPPED_REASON),  # OpenSSH 9.6 to 10.5 print only this.
+        ("banner exchange: Connection to 10.0.0.1 port 22: Broken pipe", DROPPED_REASON),
+        ("Connection to 10.0.0.1 port 22 timed out", "Connection to 10.0.0.1 port 22 timed out"),
+        ("Your account has expired; ask an administrator / Connection closed by 10.0.0.1 port 22", None),
         (f"ssh: {NO_ROUTE} / {CLOSED}", NO_ROUTE),
         (OFF_BEHIND_JUMP_HOST, "the jump host cannot reach it"),
         ("ssh: Could not resolve hostname a: unknown", "Could not resolve hostname a: unknown"),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from decentral.errors import PreflightError, RunFailed
@@ -26,6 +28,18 @@ def test_jobs_that_load_the_hosts_evenly_stay_whole_without_a_test_of_the_links(
         "each of the 6 jobs runs entirely on one of 3 hosts, because splitting promises no clear gain"
     )
     assert measurements.requests == ["time"]
+
+
+def test_three_equal_jobs_stay_whole_on_three_equal_hosts():
+    assert not choose(make_jobs([40] * 3, nodes=12), GivenMeasurements(make_hosts(3, 2))).is_split
+
+
+@pytest.mark.parametrize(("rounds", "bound"), [([40], 4), ([40, 39], 2.05), ([40, 40, 40, 39], 1.01)])
+def test_the_promised_speedup_is_within_what_the_cores_allow(rounds, bound):
+    """The bound is the longest job divided by a quarter of all work."""
+    choice = choose(make_jobs(rounds, nodes=24, samples=100_000), GivenMeasurements(make_hosts(4, 2)))
+    assert choice.is_split
+    assert all(float(promise) <= bound for promise in re.findall(r"([\d.]+) times", choice.reason))
 
 
 def test_four_jobs_are_split_over_three_equal_hosts():

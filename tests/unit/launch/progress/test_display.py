@@ -136,15 +136,13 @@ def test_lines_show_slowest_fastest_and_unusual_hosts_and_stalls(
     display.tick()
     display.record_stall(2, "node 2 on host h3", None, 0.0)
     messages = [line.partition("]")[2].strip() for line in lines(stream)]
-    job = "EL seed 1 (1 of 2): round 35..40 of 50"
+    job = "EL seed 1 (1 of 2): round 35..40 of 50 on 10 hosts"
     assert [line.partition(", about")[0] for line in messages] == [
         job,
-        "10 hosts: slowest h1 at round 35, fastest h2 at round 40",
         "host h10  1 node, round 35 of 50, starting",
         "node 2 on host h3 is stopped (SIGSTOP) (for 2 s so far)",
         "host h4  1 node, round 35 of 50, lost",
-        "EL seed 1 (1 of 2): round 45 of 50",
-        "9 of 10 hosts: slowest h1 at round 45, fastest h1 at round 45",
+        "EL seed 1 (1 of 2): round 45 of 50 on 9 of 10 hosts",
         "host h4  1 node, round 45 of 50, lost",
         "host h10  1 node, round 45 of 50, starting",
         "node 2 on host h3 is running again",
@@ -157,42 +155,49 @@ def test_lost_nodes_are_excluded_from_progress_and_remaining_time(
     display = start_display(PlainLines(stream), clock, "EL", 3, 10)
     display.set_hosts({"h1": (0, 3, 4), "h2": (1,), "h3": (2,)})
     for node, round_ in enumerate((2, 5, 5)):
-        display.progress(node, round_, 3.0)
+        display.jobs["EL", 1].record_rounds(node, round_)
     display.node_lost(0)
     for node in (1, 2):
         display.evaluated(node, 5, {"acc": 0.5}, 0.46)
     clock.now_s += 6.0
     display.tick()
-    assert [line.partition("]")[2].strip() for line in lines(stream)[-2:]] == [
-        "EL seed 1 (1 of 1): round 5 of 10, acc 0.5 at 0.46 s, about 0:00:05 left",  # 12 rounds took 6 s
-        "3 hosts: slowest h2 at round 5, fastest h2 at round 5",
-    ]
+    # 12 rounds took 6 s.
+    assert lines(stream)[-1].endswith("round 5 of 10 on 3 hosts, acc 0.5 at 0.46 s, about 0:00:05 left")
 
 
 def test_lines_handle_hosts_without_nodes_and_the_loss_of_all_hosts(
     stream: io.StringIO, clock: ManualClock
 ) -> None:
-    """A host that runs only the observer and the timekeeper never counts as the slowest."""
     display = start_display(PlainLines(stream), clock, "EL", 2, 10)
     display.set_hosts({"h1": (2, 3), "h2": (0, 1)})
     display.progress(0, 4, None)
     clock.now_s += 6.0
     display.tick()
-    assert lines(stream)[-1] == "[0:00:06]   2 hosts: slowest h2 at round 0, fastest h2 at round 4"
+    assert "round 0..4 of 10 on 2 hosts" in lines(stream)[-1]
     for name in ("h1", "h2"):
         display.update_host(name, "lost", 0)
     display.progress(0, 6, None)
     clock.now_s += 6.0
     display.tick()
-    assert [line.partition("]")[2].partition(", about")[0].strip() for line in lines(stream)[-7:]] == [
-        "2 hosts: slowest h2 at round 0, fastest h2 at round 4",
+    assert [line.partition("]")[2].partition(", about")[0].strip() for line in lines(stream)[-5:]] == [
         "host h1  0 nodes, lost",
         "host h2  2 nodes, round 0..4 of 10, lost",
-        "EL seed 1 (1 of 1): round 0..6 of 10",
-        "0 of 2 hosts",
+        "EL seed 1 (1 of 1): round 0..6 of 10 on 0 of 2 hosts",
         "host h1  0 nodes, lost",
         "host h2  2 nodes, round 0..6 of 10, lost",
     ]
+
+
+@pytest.mark.parametrize(("has_several_hosts", "place"), [(True, " on h2"), (False, "")])
+def test_the_lines_of_a_whole_job_name_its_host(stream, clock, has_several_hosts, place) -> None:
+    display = start_display(PlainLines(stream), clock, "EL", 1, 10)
+    display.has_several_hosts = has_several_hosts
+    display.set_hosts({"h2": (0, 1, 2)})
+    clock.now_s += 6.0
+    display.progress(0, 4, None)
+    display.job_ended("EL", 1, "done", "")
+    assert f"round 4 of 10{place}, about" in lines(stream)[-2]
+    assert lines(stream)[-1].endswith(f"done after 0:00:06{place}")
 
 
 class Terminal(io.StringIO):

@@ -36,6 +36,20 @@ def test_jobs_count_with_their_own_rounds_and_steps() -> None:
     assert display.format_remaining() == "about 0:03:30 left"  # 10 + 200 steps of one second each
 
 
+def test_the_run_ends_with_its_slowest_job() -> None:
+    """Job a needs 1 s for a round, and job b 4 s. Job b has also taken 20 s to start."""
+    clock = ManualClock()
+    display = start(clock, a=JobLength(40, 40), b=JobLength(40, 40))
+    display.job_started("b", 1, 2, 0)
+    for second in range(1, 37):
+        display.select_job("a", 1)
+        advance(display, clock, second, 1.0)
+        if second >= 24 and second % 4 == 0:
+            display.select_job("b", 1)
+            advance(display, clock, (second - 20) // 4, 0.0)
+    assert display.format_remaining() == "about 0:02:24 left"  # 36 rounds of job b
+
+
 def test_a_failed_job_counts_only_with_the_rounds_that_it_ran() -> None:
     clock = ManualClock()
     display = start(clock, a=JobLength(100, 100), b=JobLength(100, 100))

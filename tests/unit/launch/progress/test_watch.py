@@ -42,6 +42,19 @@ class TestStatus:
         assert "EL seed 1: node 3 on host h2 is stopped (SIGSTOP) (for 12.0 s)" in text
         assert (status_as_json(status)["life"], status_as_json(status)["live"]) == ("ended", None)
 
+    def test_the_time_left_and_the_left_out_hosts_are_shown(self, tmp_path: Path) -> None:
+        run = run_folder(tmp_path / "run", launcher=vars(Launcher.current()))
+        display = Progress(now=lambda: 1000.0)
+        display.announce_jobs([("EL", 1)], nodes=1, max_rounds=10)
+        display.job_started("EL", 1, 1, 10)
+        display.now = lambda: 1020.0
+        display.progress(0, 2, None)
+        display.left_out_hosts = {"h3": "its disk is full"}
+        LiveFile(RunFolder(run)).draw(display)
+        lines = list(status_lines(read_status(run)))
+        assert "  time     about 0:01:20 left" in lines
+        assert "  host     h3: left out, because its disk is full" in lines
+
     def test_a_refused_login_is_shown_even_if_no_job_runs(self, tmp_path: Path) -> None:
         run = run_folder(tmp_path / "run", launcher=vars(Launcher.current()))
         display = Progress()

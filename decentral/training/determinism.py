@@ -1,0 +1,44 @@
+"""Run training steps on a GPU with deterministic kernels, as far as the model allows it.
+
+torch selects the deterministic backward pass of attention only in its strict mode. In that mode, an operation
+without a deterministic kernel raises an error. A module that has one is therefore trained in the other mode.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+from weakref import WeakKeyDictionary
+
+T = TypeVar("T")
+
+_obstacles = WeakKeyDictionary[object, str]()
+"""For each module that cannot be trained in strict mode, the first words of torch's error."""
+_unreported: set[str] = set()
+
+
+def run_deterministically(step: Callable[[], T], module: object, device: str) -> T:
+    """Return the result of ``step``, a forward and backward pass of ``module``. It may run twice."""
+    import torch
+
+    if device == "cpu" or not torch.is_deterministic_algorithms_warn_only_enabled():
+        return step()
+    if module not in _obstacles:
+        torch.use_deterministic_algorithms(mode=True)
+        try:
+            return step()
+        except RuntimeError as error:
+            if "determinis" not in str(error).lower():
+                raise
+            _obstacles[module] = str(error).partition(", but you set")[0].partition(". ")[0]
+        finally:
+            torch.use_deterministic_algorithms(mode=True, warn_only=True)
+    _unreported.add(_obstacles[module])
+    return step()
+
+
+def pop_warnings() -> list[str]:
+    """Return a warning for each nondeterministic operation that has run since the last call."""
+    causes = sorted(_unreported)
+    _unreported.clear()
+    return [f"training on the GPU is not reproducible: {cause} (docs/guides/gpu.md)" for cause in causes]
