@@ -267,7 +267,7 @@ class JobScheduler:
             message = message or "stopped at the target"
         display.job_ended(job.arm.name, job.seed, outcome.state, message)
         self._ended.append((job, outcome))
-        self._warn_about_hardware(job, outcome)
+        self._warn_about_mixed_hardware(job, outcome)
         self._point_to_output(job)
         if _has_repaired_variances(job):
             display.note_once(str(Note.warning(f'arm "{job.arm.name}": {_REPAIRED_VARIANCES}')))
@@ -306,10 +306,8 @@ class JobScheduler:
             self._arms_with_traceback.add(job.arm.name)
             self._display.note(details.strip())
 
-    def _warn_about_hardware(self, job: Job, outcome: Outcome) -> None:
-        """Show the job's warnings about GPUs, and warn if its task has run on several kinds of devices."""
-        for warning in outcome.warnings:
-            self._display.warn_about_hosts(warning)
+    def _warn_about_mixed_hardware(self, job: Job, outcome: Outcome) -> None:
+        """Warn if the task of ``job`` has been trained on several kinds of devices."""
         known = self._hardware.setdefault(job.arm.data.name, set())
         new = {name for setup in outcome.training.values() for name in setup["hardware"]} - known
         known |= new

@@ -80,9 +80,13 @@ class CheckpointSkipped(NamedTuple):
 
 
 class Note(NamedTuple):
-    """A message from a job to the user, who sees each text only once."""
+    """A message from a job to the user, who sees each text only once.
+
+    ``is_about_hosts`` marks a warning about the hardware, which the report repeats.
+    """
 
     text: str
+    is_about_hosts: bool = False
 
 
 class NodesLost(NamedTuple):
@@ -314,7 +318,7 @@ class JobLoaded(NamedTuple):
             own.
         setup: the engine and the sizes, if they depend on the host's devices.
         data: the ``DataSummary`` of the loaded samples, if the launcher has asked for it.
-        warnings: what the user should know about the training on the host's GPUs.
+        warnings: why the host leaves out a GPU, if it does.
     """
 
     nominal_ns: int
@@ -543,6 +547,7 @@ class TrainerReply(NamedTuple):
         lr: the learning rate that a node has asked for.
         is_reusable: whether ``evaluation`` also holds for requests with an equal model and equal samples.
         label_counts: the answer to ``CountLabels``.
+        warnings: the nondeterministic operations that have run on a GPU.
     """
 
     losses: tuple[float, ...] = ()
@@ -550,6 +555,7 @@ class TrainerReply(NamedTuple):
     lr: float = 0.0
     is_reusable: bool = False
     label_counts: Sequence[int] = ()
+    warnings: Sequence[str] = ()
 
 
 FromTrainer: TypeAlias = TrainerReply | ErrorReport

@@ -14,7 +14,8 @@ T = TypeVar("T")
 
 _obstacles = WeakKeyDictionary[object, str]()
 """For each module that cannot be trained in strict mode, the first words of torch's error."""
-_unreported: set[str] = set()
+unreported: set[str] = set()
+"""The warnings about the operations that this process has run, or has let a trainer run."""
 
 
 def run_deterministically(step: Callable[[], T], module: object, device: str) -> T:
@@ -33,12 +34,11 @@ def run_deterministically(step: Callable[[], T], module: object, device: str) ->
             _obstacles[module] = str(error).partition(", but you set")[0].partition(". ")[0]
         finally:
             torch.use_deterministic_algorithms(mode=True, warn_only=True)
-    _unreported.add(_obstacles[module])
+    unreported.add(f"training on the GPU is not reproducible: {_obstacles[module]} (docs/guides/gpu.md)")
     return step()
 
 
-def pop_warnings() -> list[str]:
-    """Return a warning for each nondeterministic operation that has run since the last call."""
-    causes = sorted(_unreported)
-    _unreported.clear()
-    return [f"training on the GPU is not reproducible: {cause} (docs/guides/gpu.md)" for cause in causes]
+def report(warn: Callable[[str], None]) -> None:
+    """Call ``warn`` for each nondeterministic operation that has run since the last report."""
+    while unreported:
+        warn(unreported.pop())

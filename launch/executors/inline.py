@@ -39,6 +39,7 @@ from decentral.launch.worker.agent_channel import ProgressReporter
 from decentral.launch.worker.inline_job import JobListener, create_inline_job
 from decentral.launch.worker.workload import build_workload
 from decentral.system import raise_open_file_limit
+from decentral.training import determinism
 from decentral.training.interfaces import LoadedTask
 from decentral.transport.channels import Channel
 
@@ -201,9 +202,8 @@ class InlineExecutor(Executor):
                     nominal_ns = resumed.nominal_ns
                 nominal_ns = nominal_ns or learning.measured_ns()
                 setup = learning.describe_setup()
-                warnings = list_gpu_warnings(training, learning.loaded)
-                for warning in warnings:
-                    listener.note_once(str(notes.Note.warning(warning)))
+                for warning in list_gpu_warnings(training, learning.loaded):
+                    listener.warn_about_hosts(warning)
                 learning = learning.on_device(self.tasks)
                 workload = build_workload(job.spec.world, learning, nominal_ns)
                 inline_job = create_inline_job(
@@ -224,10 +224,8 @@ class InlineExecutor(Executor):
                 outcome = Outcome("done", lost=tuple(inline_job.lost))
         if setup is None:
             return outcome
-        warnings += list_gpu_warnings(training, learning.loaded)
-        return replace(
-            outcome, devices={"localhost": device}, training={"localhost": setup}, warnings=warnings
-        )
+        determinism.report(listener.warn_about_hosts)
+        return replace(outcome, devices={"localhost": device}, training={"localhost": setup})
 
     def _poll(self, display: Progress, interruption: Interruption) -> None:
         """Wait briefly for messages from the jobs' processes and handle them.
@@ -261,6 +259,8 @@ class InlineExecutor(Executor):
         match message:
             case Evaluated():
                 display.evaluated(*message)
+            case Note(text, is_about_hosts=True):
+                display.warn_about_hosts(text)
             case Note(text):
                 display.note_once(text)
             case Printed():

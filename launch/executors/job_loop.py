@@ -452,11 +452,7 @@ class JobLoop:
     def _handle_host_message(self, name: str, message: protocol.FromAgent) -> list[Order]:
         match message:
             case protocol.JobLoaded():
-                self._loaded[name] = message
-                for warning in message.warnings:
-                    self._display.warn_about_hosts(warning)
-                if self._loaded.keys() >= self._connections.keys() and self._supervisor.state == "running":
-                    return self._fork_workers()
+                return self._handle_loaded(name, message)
             case protocol.FileChunk():
                 self._checkpoints.store(name, message)
             case protocol.CloseJob():
@@ -465,6 +461,8 @@ class JobLoop:
             case protocol.ErrorReport(description, code, killed):
                 cause = f"host {name}: {description}" if self._remote else description
                 return self._supervisor.refused(cause, code, restartable=killed)
+            case protocol.Note(text, is_about_hosts=True):
+                self._display.warn_about_hosts(text)
             case protocol.Note(text):
                 self._display.note_once(text)
             case protocol.Stalled(None, pid, description, for_s):
@@ -478,6 +476,13 @@ class JobLoop:
             case _:
                 return self._handle_worker_message(message)
         return []
+
+    def _handle_loaded(self, name: str, message: protocol.JobLoaded) -> list[Order]:
+        self._loaded[name] = message
+        for warning in message.warnings:
+            self._display.warn_about_hosts(warning)
+        is_last = self._loaded.keys() >= self._connections.keys()
+        return self._fork_workers() if is_last and self._supervisor.state == "running" else []
 
     def _handle_worker_message(self, message: protocol.FromAgent) -> list[Order]:
         supervisor = self._supervisor

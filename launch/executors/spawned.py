@@ -264,6 +264,8 @@ class SpawningExecutor(InlineExecutor):
                     display.progress(*update)
             case Evaluated():
                 display.evaluated(*message)
+            case Note(text, is_about_hosts=True):
+                display.warn_about_hosts(text)
             case Note(text):
                 display.note_once(text)
             case Outcome():

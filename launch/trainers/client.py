@@ -35,6 +35,7 @@ from decentral.launch.protocol import (
     TrainerReply,
 )
 from decentral.launch.trainers.slots import Slots, read_state, write_state
+from decentral.training import determinism
 from decentral.training.gradients import Ranges, StepSettings
 from decentral.training.interfaces import Learner, LearnerFactory, Poll, Scores
 from decentral.transport.channels import Channel
@@ -104,6 +105,7 @@ class TrainerConnection:
             self._is_waiting = False
         if isinstance(reply, ErrorReport):
             raise ProcessKilled(reply.message) if reply.killed else RunFailed(reply.message)
+        determinism.unreported.update(reply.warnings)
         return reply
 
 

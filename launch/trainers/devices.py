@@ -8,7 +8,6 @@ from collections.abc import Sequence
 
 from decentral.errors import ConfigError, PreflightError, format_problem
 from decentral.launch.experiment.run import TrainingSpec
-from decentral.training.determinism import pop_warnings
 from decentral.training.interfaces import LoadedTask
 from decentral.training.task_operations import operations_of
 from decentral.training.usable_gpus import explain_unusable_gpus, list_gpus
@@ -57,13 +56,13 @@ def _describe_missing_gpu(requested: str, count: int) -> str:
 
 
 def list_gpu_warnings(training: TrainingSpec, loaded: LoadedTask) -> list[str]:
-    """Return warnings about a GPU that is left out, and about the nondeterministic steps that have run."""
-    if training.train.device == "cpu" or training.untrained or not operations_of(loaded).is_torch_model:
+    """Return a warning if a job would train on all GPUs of this host, but torch cannot use one of them."""
+    if training.train.device not in ("auto", "cuda") or training.untrained:
         return []
-    if training.train.device not in ("auto", "cuda") or (cause := explain_unusable_gpus()) is None:
-        return pop_warnings()
+    if not operations_of(loaded).is_torch_model or (cause := explain_unusable_gpus()) is None:
+        return []
     effect = "leaves out a GPU" if list_gpus() else "trains on the CPU, although it has a GPU"
-    return [f"host {platform.node()} {effect}: {cause}", *pop_warnings()]
+    return [f"host {platform.node()} {effect}: {cause}"]
 
 
 def choose_device(training: TrainingSpec, loaded: LoadedTask, in_use: Sequence[str] = ()) -> str:

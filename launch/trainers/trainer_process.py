@@ -15,6 +15,7 @@ from decentral.launch.trainers.fingerprint import check_same_task
 from decentral.launch.trainers.local import load_learning
 from decentral.launch.trainers.server import Trainer, train_learners
 from decentral.launch.user_code.late_files import ReadRecorder
+from decentral.training import determinism
 from decentral.training.interfaces import LoadedTask
 from decentral.transport.channels import Channel
 
@@ -67,6 +68,9 @@ def run_trainer(
                 with reads.record(jobs[number].log.parents[1] for number in {each.job for each in requests}):
                     reply = _answer(message, get_trainer)
                 sys.stdout.flush()
+                if determinism.unreported and isinstance(reply, TrainerReply):
+                    reply = reply._replace(warnings=sorted(determinism.unreported))
+                    determinism.unreported.clear()
                 pool.send(reply)
 
 

@@ -45,6 +45,10 @@ class ProgressReporter:
         """Send a message for the user to the parent."""
         self._send(protocol.Note(text))
 
+    def warn_about_hosts(self, text: str) -> None:
+        """Send a warning about the hardware to the parent."""
+        self._send(protocol.Note(text, is_about_hosts=True))
+
 
 class AgentChannel(ProgressReporter):
     """The channel from one of a job's processes (a worker) to its parent, the agent that runs the host's

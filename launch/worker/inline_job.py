@@ -45,6 +45,9 @@ class JobListener(Listener, Protocol):
     def note_once(self, text: str) -> None:
         """Show ``text`` to the user, unless it has been shown before."""
 
+    def warn_about_hosts(self, text: str) -> None:
+        """Show the warning ``text`` once. The report repeats it."""
+
 
 class InlineJob:
     """One job whose nodes all run in this process.

@@ -51,6 +51,7 @@ from decentral.launch.worker.workload import Emulation, Workload, build_observer
 from decentral.messages import OBSERVER_KINDS, payload_limit
 from decentral.node.observer import Observer
 from decentral.node.timekeeper_protocol import NodeFailed, NotSaved, Saved
+from decentral.training import determinism
 from decentral.transport.channels import Channel
 from decentral.transport.encryption import AUTH_THREAD_PREFIX, Endpoint, ListenAddress, PeerAddresses
 from decentral.transport.real_network import RealNetworkClient
@@ -177,6 +178,7 @@ class WorkerProcess:
                 participant.node.finish("interrupted" if isinstance(error, Interrupted) else "failed")
             raise
         participant.node.finish("done")
+        determinism.report(agent.warn_about_hosts)
         agent.wait_for_end()
         client.close()
         transport.close()
@@ -204,6 +206,7 @@ class WorkerProcess:
             )
             agent.wait_for_start(None)
             job.run(interruption)
+        determinism.report(agent.warn_about_hosts)
         for loss in job.lost:
             agent.send(InlineNodeLost(loss.node, loss.cause, loss.round, loss.time_s))
         agent.wait_for_end()

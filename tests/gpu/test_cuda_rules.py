@@ -44,13 +44,12 @@ def test_attention_is_deterministic_and_other_models_still_run(machine: Machine,
     np.testing.assert_allclose(jobs["pooled"].models, jobs["on cpu"].models, atol=1e-6)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("old", "cause"),
     [
         ("driver", 'needs driver 580 or newer, and reports "The NVIDIA driver on your system is too old'),
-        pytest.param(
-            "gpu", "capability 7.5 or higher, but strict test GPU has 7.0", marks=pytest.mark.exhaustive
-        ),
+        ("gpu", "capability 7.5 or higher, but strict test GPU has 7.0"),
     ],
 )
 def test_auto_says_why_it_cannot_use_a_gpu(machine: Machine, old: str, cause: str) -> None:

@@ -7,6 +7,7 @@ import re
 import numpy as np
 import pytest
 
+from tests.lab.fixtures import provide_lab
 from tests.lab.hosts_file import write_hosts
 from tests.lab.launching import Run, run_cli
 from tests.lab.test_unequal_lab import SWEEP, read_manifest, read_models, slow_down
@@ -136,11 +137,17 @@ def test_only_the_jobs_that_will_run_decide_how_the_hosts_are_used(lab3, tmp_pat
     assert re.search("the job runs entirely|the nodes of each job are spread", output)
 
 
+@pytest.fixture
+def own_lab():
+    yield from provide_lab(3)
+
+
 @pytest.mark.exhaustive
-def test_without_timing_a_slow_host_gets_its_part_of_the_nodes(lab3, tmp_path):
-    slow_down(lab3, 3)
-    hosts = write_hosts(lab3, tmp_path / "hosts.toml", share=None)
+def test_without_timing_a_slow_host_gets_its_part_of_the_nodes(own_lab, tmp_path):
+    slow_down(own_lab, 3)
+    hosts = write_hosts(own_lab, tmp_path / "hosts.toml", share=None)
     experiment = SWEEP.replace("quadratic", "digits").replace("nodes = 2", "nodes = 6")
+    experiment = experiment.replace("degree = 1", "degree = 2")
     options = "--spread", "nodes", "--seeds", "1", "--set", "train.local_steps=3000", "--no-host-timing"
     with Run(tmp_path, experiment, "--hosts", hosts, *options) as run:
         assert run.wait_for_exit(300) == 0, run.output
