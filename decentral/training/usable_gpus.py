@@ -58,7 +58,7 @@ def _find_driver_error() -> str:
         return _driver_warnings[0]
     try:  # The user's code may have received the warning.
         torch.cuda.init()  # type: ignore[no-untyped-call]
-    except RuntimeError as error:
+    except (RuntimeError, AssertionError) as error:
         return str(error)
     return ""
 

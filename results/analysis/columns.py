@@ -58,7 +58,7 @@ COLUMNS = (
     Column("delivered_per_node", "delivered (MB/node)", "cost", "megabytes", terminal=7),
     Column("between_hosts_per_node", "delivered between hosts (MB/node)", "cost", "megabytes"),
     Column("bytes_per_node", "sent (MB/node)", "cost", "megabytes", terminal=6),
-    Column("dropped_per_node", "dropped (messages/node)", "cost", "tenths"),
+    Column("dropped_per_node", "dropped messages/node", "cost", "tenths"),
     Column("rounds", "rounds", "cost", "count", terminal=11),
     Column("time_s", "time (s)", "cost", "number", terminal=9),
     Column("wall_s", "wall-clock time (s)", "cost", "tenths", terminal=10),
@@ -69,8 +69,8 @@ NETWORK_COLUMNS = (
     "rounds",
     "time_s",
     "bytes_per_node",
-    "delivered_per_node",
     "dropped_per_node",
+    "delivered_per_node",
     "consensus",
 )
 """The main results of a run without training."""

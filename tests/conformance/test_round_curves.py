@@ -197,7 +197,7 @@ def test_a_run_without_training_shows_the_network(tmp_path):
     headings, (row,), text = summarize_for_terminal(results.logs)
     cells = dict(zip(headings, row, strict=True))
     dropped = fmean(log[-1]["dropped"] for log in read_logs(results, "Async", 1))
-    assert float(cells["dropped (messages/node)"]) == pytest.approx(dropped, abs=0.051)
+    assert float(cells["dropped messages/node"]) == pytest.approx(dropped, abs=0.051)
     assert dropped > 0
     assert cells["rounds"] == str(ROUNDS)
     assert not re.search("node_avg|time to|evaluations", " ".join([*headings, text]))
