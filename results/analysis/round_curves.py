@@ -29,7 +29,8 @@ def count_own_rounds(run: Run, rows: pd.DataFrame) -> pd.Series[int]:
     if rows.empty or run.rounds.empty:
         return rows["finished"]
     ends = _list_round_ends(run)
-    times = rows[[*NODE, "time_s"]].reset_index(drop=True).fillna({"time_s": 0.0}).sort_values("time_s")
+    times = rows[[*NODE, "time_s"]].reset_index(drop=True).fillna({"time_s": 0.0})
+    times = times.astype({"time_s": np.float64}).sort_values("time_s")
     latest = pd.merge_asof(times, ends, on="time_s", by=NODE).set_index(times.index).sort_index()
     rounds = np.fmax(rows["finished"], latest["round"].to_numpy()).astype(np.int64)
     own: pd.Series[int] = rows["finished"].mask(rows["instant"], rounds)

@@ -82,7 +82,8 @@ class ArmVersion:
 
     @cached_property
     def _values(self) -> dict[str, Any]:
-        values = Conditions(self.settings, (), ()).values
+        values = dict(Conditions(self.settings, (), ()).values)
+        values["evaluate.nodes"] = values.get("evaluate.nodes") or "present"
         stop_target = self.source.resolved.get("target") if values.get("run.stop_at_target") else None
         return values | {"target": stop_target}
 

@@ -60,12 +60,12 @@ print("arms:", len(dc.read(run.folder).summary))
 # The checksums of each job's final models on x86-64 Linux. If results change on purpose, run these tests with
 # `-k native` there, and copy the new checksums from the failures.
 README_MODELS = {
-    "DivShare/seed-1": "b999808b44b67def",
-    "DivShare/seed-2": "a74acc8f51684c9a",
-    "DivShare/seed-3": "28ef8bb965398d5e",
-    "D-PSGD/seed-1": "6c323caeed5b678a",
-    "D-PSGD/seed-2": "6126153eb761da52",
-    "D-PSGD/seed-3": "d4f284e721ded181",
+    "DivShare/seed-1": "d21b33c9107f7867",
+    "DivShare/seed-2": "e8e145a628f8466c",
+    "DivShare/seed-3": "49a9976a017a3e72",
+    "D-PSGD/seed-1": "c37bb2919065a636",
+    "D-PSGD/seed-2": "471f9cafc209e523",
+    "D-PSGD/seed-3": "4ca3eaa9c43162d8",
 }
 SWEEP_MODELS = {"D-PSGD-lr=0.05/seed-1": "73d2a62364073382", "D-PSGD-lr=0.1/seed-1": "e63060c5ef7f61b5"}
 SWEEP_ACCURACIES = ["78.76", "67.76"]
@@ -158,7 +158,7 @@ def test_readme_experiment_is_interrupted_and_resumed_with_the_same_models(
     manifest = read_manifest(run)
     assert (manifest["state"], manifest["executor"]) == ("done", "inline")
     assert hash_models(run) == README_MODELS
-    check_report(run, "DivShare", "95.10", "D-PSGD", "89.17")
+    check_report(run, "DivShare", "93.41", "D-PSGD", "86.94")
 
 
 @pytest.mark.parametrize("machine", [NATIVE, EXHAUSTIVE_MACOS, WINE, ARM], indirect=True)

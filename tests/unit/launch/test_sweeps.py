@@ -208,7 +208,7 @@ def test_invalid_sweep_is_rejected(tmp_path: Path, override: str, message: str) 
 def test_documented_sweep_examples_are_valid(tmp_path: Path) -> None:
     """The page's second TOML example extends its first one."""
     page = (ROOT / "docs/guides/sweeps.md").read_text(encoding="utf-8")
-    base, added, _ = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
+    base, added, *_ = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     (tmp_path / "rates.toml").write_text(base, encoding="utf-8")
     assert len(expand_draft(read_experiment(tmp_path / "rates.toml")).arms) == 6
     table = merge_tables(tomllib.loads(base), tomllib.loads(added))

@@ -68,7 +68,14 @@ def commands() -> dict[str, set[str]]:
     group = typer.main.get_command(app)
     assert isinstance(group, typer.core.TyperGroup)
     return {
-        name: {"--help", *(option for parameter in command.params for option in parameter.opts)}
+        name: {
+            "--help",
+            *(
+                option
+                for parameter in command.params
+                for option in (*parameter.opts, *parameter.secondary_opts)
+            ),
+        }
         for name, command in group.commands.items()
     }
 
@@ -173,6 +180,11 @@ def test_examples_work(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
             (tmp_path / name[1]).write_text(code, encoding="utf-8")
         if language == "toml":
             file = name[1] if name else file
+            if code.startswith("[[arm]]"):  # An option cannot add an arm.
+                extended = (tmp_path / file).read_text(encoding="utf-8") + code
+                (tmp_path / "extended.toml").write_text(extended, encoding="utf-8")
+                experiments.append(("extended.toml", []))
+                continue
             experiments.append((file, [] if name else list(to_overrides(tomllib.loads(code)))))
         elif name:
             names = vars(importlib.import_module(name[1].removesuffix(".py")))

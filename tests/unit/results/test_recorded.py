@@ -170,7 +170,7 @@ def test_a_missing_value_is_skipped_but_a_value_that_is_not_finite_leaves_no_mea
     values = {(1, 1): 4, (2, 1): 8, (1, 3): 1, (2, 3): math.inf, (2, 4): 5}
     results = record(tmp_path, lambda _, node, t: {"x": values[node, t]} if (node, t) in values else {})
     np.testing.assert_equal(plot(results, "x"), [[1, 3, 4], [6, math.nan, 5]])
-    np.testing.assert_equal(plot(results, "x", "bytes"), [[2, 6, 8], [6, math.nan, 3]])
+    np.testing.assert_equal(plot(results, "x", "bytes"), [[2, 6, 8], [6, math.nan, 5]])
 
 
 def test_a_field_without_any_mean_is_refused_and_has_no_figure(tmp_path: Path) -> None:

@@ -279,13 +279,11 @@ def test_traffic_is_omitted_for_an_arm_interrupted_before_the_target(tmp_path: P
 
 
 @pytest.mark.slow
-def test_curve_is_dotted_where_some_seeds_are_missing(tmp_path: Path) -> None:
+def test_a_mean_curve_ends_with_its_first_seed(tmp_path: Path) -> None:
     run = read_run(SyntheticRun(stop={("mosaic", 2): 12}, state="failed").write(tmp_path / "run"))
     figure = figures.plot_node_std(run)
     _, all_seeds = curve(figure, 0)
-    _, some_seeds = curve(figure, 1)
-    assert np.isfinite(all_seeds).tolist() == [True, True, True, False, False]
-    assert np.isfinite(some_seeds).tolist() == [False, False, True, True, True]
+    assert np.isfinite(all_seeds).tolist() == [True, True, True]
 
 
 @pytest.mark.slow

@@ -556,7 +556,10 @@ def with_curves(run: Run, scores: Curves) -> Run:
     frame["arm"] = pd.Categorical(frame["arm"], list(scores), ordered=True)
     job = replace(run.jobs[0], nodes=1, ended=1, found=1)
     jobs = [replace(job, arm=arm, seed=seed) for arm in scores for seed in frame["seed"].unique()]
-    return replace(run, evaluations=frame, jobs=tuple(jobs))
+    rounds = (
+        run.rounds[run.rounds["arm"].isin(scores)].astype({"arm": str}).astype({"arm": frame["arm"].dtype})
+    )
+    return replace(run, evaluations=frame, rounds=rounds, jobs=tuple(jobs))
 
 
 @pytest.mark.slow
