@@ -16,7 +16,7 @@ from decentral.launch import protocol
 from decentral.launch.run_folder.manifest import Job, Outcome
 
 _MAX_FAILURES = 3
-"""So many kills in a row move a job. So many failed arms, or seeds of an arm, keep such jobs off a host."""
+"""This many kills in a row move a job. This many failed arms or seeds keep similar jobs off a host."""
 
 
 class _Key(NamedTuple):

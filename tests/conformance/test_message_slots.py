@@ -81,6 +81,7 @@ def test_take_round_is_refused_without_the_declaration(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("together", [True, False])
 @pytest.mark.parametrize("slot", [0, 1])
+@pytest.mark.exhaustive_repeats
 def test_a_control_message_in_the_slot_of_a_fragment_gets_one_warning(slot, together, tmp_path, capfd):
     experiment = {
         "name": "slots",

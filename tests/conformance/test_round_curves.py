@@ -177,6 +177,7 @@ def test_a_figure_for_one_column_has_large_text_and_only_the_means(results):
     assert len(axes.lines) == len(results.summary)
 
 
+@pytest.mark.exhaustive
 def test_the_command_reads_a_combined_folder_and_saves_figures_for_a_column(tmp_path):
     def report(*arguments):
         result = CliRunner().invoke(app, ["report", *map(str, arguments), "--out", str(tmp_path)])

@@ -123,7 +123,7 @@ def test_the_command_of_the_readme_in_an_unequal_lab(lab5, tmp_path):
     launcher_variables = {"DECENTRAL_SSH": shlex.join(["ssh", "-F", str(lab5.ssh_config)])}
     launcher_variables["DECENTRAL_DATA"] = str(tmp_path / "data")
     settings = "nodes=12 network.stragglers=6 run.max_rounds=5 data.validation=0.004"
-    short = ["five_algorithms", "--scale", "small", "--set=checkpoint.every=2"]
+    short = ["five_algorithms_queues", "--scale", "small", "--set=checkpoint.every=2"]
     short += [f"--set={setting}" for setting in settings.split()]
     out = tmp_path / "hosts"
     command = [sys.executable, "-P", "-m", "decentral", "run", *short, "--hosts", hosts, "--out", out]

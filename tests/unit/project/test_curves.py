@@ -14,6 +14,7 @@ import pytest
 from scipy.stats import sem
 
 import decentral
+from decentral.launch.plan.study import load_study_file
 from decentral.results.reading.read import read_run
 from tests.support.harness import events
 from tests.support.paths import ROOT
@@ -121,6 +122,24 @@ def test_table_of_mosaic_with_non_iid_data_matches_its_curves(experiment: str) -
         cells = [arm, "Yes" if source["finished"] else "No", last["round"], f"{int(last['samples']):,}"]
         cells += [f"{100 * float(last[name]):.1f}" for name in ("node_avg", "node_std", "avg_model")]
         assert f"| {' | '.join(cells)} |" in page
+
+
+def test_the_study_with_queues_and_its_table_follow_the_tuning() -> None:
+    page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
+    rows = read_rows(CURVES / "five-algorithms-queues-tuning.csv")
+    arms = load_study_file(Path("five_algorithms_queues"), [], [1]).experiment.resolved()["arms"]
+    assert len(rows) == 4 * len(arms)
+    for arm in arms:
+        ways = [row for row in rows if row["arm"] == arm["name"]]
+        best = max(ways, key=lambda row: float(row["node_avg"]))
+        (key,) = (key for key in best if key.startswith(("algorithm.", "topology.")) and best[key])
+        for name in (key, "network.concurrency"):
+            table, _, setting = name.partition(".")
+            assert str(arm[table]["settings"][setting]) == best[name]
+        cells = [f"{100 * float(row['node_avg']):.1f}" for row in ways]
+        cells[ways.index(best)] = f"**{cells[ways.index(best)]}**"
+        models = f"{ways[0][key]}, {ways[1][key]}"
+        assert f"| {arm['name']} | {models} | {', '.join(cells[:2])} | {', '.join(cells[2:])} |" in page
 
 
 def test_gains_over_both_versions_of_swift_match_their_curves() -> None:
