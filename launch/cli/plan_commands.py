@@ -328,11 +328,12 @@ def _examine_hosts(
     from decentral.launch.plan.memory_plan import measure_footprints
     from decentral.launch.plan.plan import check_hosts
     from decentral.launch.plan.spread_choice import LocalMeasurements, choose_spread
-    from decentral.launch.user_code.user_modules import find_user_modules
+    from decentral.launch.user_code.user_modules import find_user_modules, named_modules
 
     hosts, name = chosen or LOCALHOST, study.experiment.name
     check_hosts(study.jobs, hosts)
-    if len(hosts.hosts) > 1:
+    has_own_code = chosen is not None and named_modules(job.arm for job in study.jobs)
+    if len(hosts.hosts) > 1 or has_own_code:  # This also reveals which files the user's code reads.
         study = replace(study, jobs=measure_footprints(study.jobs, choose_engines(study.jobs)))
     if write_network is not None:
         measured_network.check_hosts(hosts)

@@ -209,7 +209,7 @@ class Inventory:
         """Return the large files and the data folders in ``root``, which ``list_files_in`` leaves out."""
         paths = {path for path in self._find_files_in(root) - {*self.sources} if self._is_users_data(path)}
         files, omitted = select_files(paths, {root}, root)
-        listed = {Path(folder.path) for folder in self._find_data_folders({*self.roots.values()})}
+        listed = {Path(folder.path) for folder in self._find_data_folders({root, *self.roots.values()})}
         listed = {folder for folder in listed if folder.is_relative_to(root)}
         omitted += _describe_data_folders(listed, {*files}, omitted, {root}, root)
         return sorted({each["place"] for each in omitted if "secret" not in each["reason"]} - {*self.roots})

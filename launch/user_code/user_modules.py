@@ -15,7 +15,7 @@ import re
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
 
@@ -74,7 +74,7 @@ class UserModules:
     """The small files that the modules read, each as the folder of a module and a path inside it."""
     large_files: tuple[tuple[str, str], ...] = ()
     """The large files and the data folders beside the modules, in the same form."""
-    absolute_paths: tuple[str, ...] = ()
+    absolute_paths: tuple[str, ...] = field(default=(), compare=False)
     """The files and folders that the modules read elsewhere. They are never copied."""
 
     @property
