@@ -114,7 +114,7 @@ def test_report_is_self_contained(reported: Path) -> None:
     assert not {"script", "link", "iframe", "object"} & set(page.tags)
     assert "url(" not in html
     assert page.contains("The run is complete")
-    assert page.contains("mean over nodes and 2 seeds. Thin lines show individual seeds.")
+    assert page.contains("mean over nodes and 2 seeds, until the first seed ends. Thin lines show")
     assert page.contains("0123456789abcdef0123456789abcdef01234567")
     assert page.contains("fragments.count")
 
