@@ -50,7 +50,7 @@ class _Written(NamedTuple):
 def describe_replaced_grids(draft: Draft) -> Iterator[Remark]:
     """Yield a note if values of the file have replaced grids that it inherits with ``like``."""
     arms = set()
-    values = {}
+    values: dict[str, None] = {}
     for arm, sweep, sources in zip(draft.arms, draft.sweeps, draft.sources, strict=True):
         for line, rows in sweep.items():
             is_written = rows == [look_up(sources.merge_written(), line)]

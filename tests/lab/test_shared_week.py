@@ -26,7 +26,7 @@ from decentral.tasks.synthetic import Quadratic
 
 HERE = Path(__file__).parent
 assert np.load(HERE / "samples.npy").sum() == {total}
-assert os.listdir(HERE / "images") == ["cat"]
+assert sorted(os.listdir(HERE / "images" / "cat")) == ["1.png", "2.png"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +55,8 @@ def write_own_task(folder, total, extra=""):
     folder.mkdir(exist_ok=True)
     np.save(folder / "samples.npy", np.r_[np.zeros(1_500_000), total])
     (folder / "images" / "cat").mkdir(parents=True, exist_ok=True)
-    (folder / "images" / "cat" / "1.png").write_text("cat")
+    for name in ("1.png", "2.png"):  # The task opens only the first image when it is loaded.
+        (folder / "images" / "cat" / name).write_text("cat")
     (folder / "own.py").write_text(OWN_TASK.format(total=total) + extra)
     (folder / "own.toml").write_text(SWEEP.replace("quadratic", "own:Own"))
     return folder / "own.toml"
