@@ -15,17 +15,20 @@ from typing import Any
 
 import pandas as pd
 
+from decentral.results.analysis.link_statistics import summarize_staleness
 from decentral.results.analysis.metrics import (
     aggregate_evaluations,
     aggregate_nodes,
     join_averaged_model,
     select_final_rows,
 )
+from decentral.results.plots.time_use import divide_time
 from decentral.results.reading.read import read_run
 from decentral.results.reading.run_data import Job, Run
 
 JOB = ["arm", "seed"]
-COLUMNS = ["time_s", "round", "final", "samples", "node_avg", "node_std", "worst", "best", "avg_model"]
+ACCURACIES = ["node_avg", "node_std", "worst", "best", "avg_model"]
+COLUMNS = ["time_s", "round", "final", "samples", *ACCURACIES, "total_bytes"]
 
 
 def build_curves(run: Run) -> pd.DataFrame:
@@ -46,6 +49,15 @@ def build_curves(run: Run) -> pd.DataFrame:
     return pd.concat([curves.assign(final=False), finals.assign(final=True)])
 
 
+def describe_time_use(run: Run, job: Job) -> dict[str, float]:
+    """Return how long the nodes of the finished ``job`` waited, and how old their messages were."""
+    waiting = divide_time(run).loc[job.arm, "waiting"]
+    values = {f"waiting_{'slow' if is_slow else 'fast'}": value for is_slow, value in waiting.items()}
+    staleness = summarize_staleness(run).set_index("arm").loc[job.arm]
+    values |= {"staleness": staleness["mean"], "rounds_without_messages": staleness["idle"]}
+    return {name: round(float(value), 4) for name, value in values.items() if pd.notna(value)}
+
+
 def describe_source(run: Run, job: Job, file: str) -> dict[str, Any]:
     """Return the entry of ``job`` in sources.json."""
     sessions = [run.manifest, *run.manifest.get("resumed", [])]
@@ -58,6 +70,7 @@ def describe_source(run: Run, job: Job, file: str) -> dict[str, Any]:
         "finished": job.complete,
         "commits": list(dict.fromkeys(commits)),
         "command": command,
+        **(describe_time_use(run, job) if job.complete else {}),
     }
 
 

@@ -56,6 +56,10 @@ def test_exported_curve_has_the_means_of_the_node_logs(tmp_path: Path) -> None:
     for row, nodes in zip(rows, evaluations, strict=True):
         assert float(row["node_avg"]) == pytest.approx(fmean(node["test_acc"] for node in nodes), abs=1e-6)
         assert int(row["samples"]) == nodes[0]["samples"]
+    assert float(rows[-1]["total_bytes"]) == pytest.approx(
+        fmean(log[-1]["total_bytes"] for log in logs), 1e-5
+    )
+    assert source["waiting_fast"] == 0  # The network is ideal, and all nodes are equally fast.
 
     (tmp_path / source["file"]).write_text("an earlier result", encoding="utf-8")
     export_curves(read_run(run.folder), tmp_path)
