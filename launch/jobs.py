@@ -378,7 +378,8 @@ def _list_algorithm_warnings(job: Job) -> Iterator[str]:
     ends = [*map(read_last_event, logs)]
     if any("outdated_prediction" in ends[node] for node in world.evaluated):
         yield _OUTDATED_PREDICTIONS
-    if any("mixed_slots" in end for end in ends):
+    has_lost_messages = any(end.get("replaced") or end.get("dropped") for end in ends)
+    if has_lost_messages and any("mixed_slots" in end for end in ends):
         yield _MIXED_SLOTS
 
 

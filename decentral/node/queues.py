@@ -63,8 +63,8 @@ class OutQueue:
         checks_slots: Whether to set ``has_mixed_slots``.
 
     Attributes:
-        has_mixed_slots: Whether the node has enqueued a control message and a model fragment at the same
-            time, with the same receiver and fragment number.
+        has_mixed_slots: Whether the node has enqueued a model fragment with the receiver and the fragment
+            number of one of its control messages.
     """
 
     def __init__(
@@ -83,8 +83,7 @@ class OutQueue:
     ) -> None:
         self._labels_roles = labels_roles
         self._checks_slots = checks_slots
-        self._slots_ns = 0
-        self._is_control: dict[tuple[int, int], bool] = {}  # for each slot that was filled at ``_slots_ns``
+        self._control_slots: set[tuple[int, int]] = set()
         self.has_mixed_slots = False
         self._staggers_receivers = staggers_receivers
         self._first_receiver = node + 1 if first_receiver is None else first_receiver
@@ -142,16 +141,14 @@ class OutQueue:
             is_kept = role == Role.KEEP
             outgoing = [(j, m._replace(label=(int(role), m.round) if is_kept else ())) for j, m in outgoing]
         if self._checks_slots and not (self._labels_roles and role == Role.KEEP and queue == "backlog"):
-            self._check_slots(outgoing, self._communicator.now_ns() if at_ns is None else at_ns)
+            self._check_slots(outgoing)
         self._communicator.put(outgoing, role=role, queue=queue, at_ns=at_ns)
 
-    def _check_slots(self, outgoing: Iterable[Outgoing], at_ns: int) -> None:
-        if at_ns != self._slots_ns:
-            self._slots_ns = at_ns
-            self._is_control.clear()
+    def _check_slots(self, outgoing: Iterable[Outgoing]) -> None:
         for receiver, message in outgoing:
-            is_control = message.control_words == message.values.size > 0
-            if self._is_control.setdefault((receiver, message.fragment), is_control) != is_control:
+            if message.control_words == message.values.size > 0:
+                self._control_slots.add((receiver, message.fragment))
+            elif (receiver, message.fragment) in self._control_slots:
                 self.has_mixed_slots = True
 
     def stagger(self, items: Iterable[Outgoing]) -> list[Outgoing]:
@@ -224,15 +221,10 @@ class InQueue(Stateful):
             receivers and with checkpoints.
         on_read: A function that is called whenever ``held`` is read.
         reads_roles: Whether messages with ``Role.KEEP`` are stored under their round in any case.
-
-    Attributes:
-        has_mixed_slots: Whether a message with the default number 0 has replaced one of another dtype. The
-            receiver has no other way to tell a control message from a fragment.
     """
 
     NOT_SAVED: ClassVar[str] = (
-        "_traffic _keep_rounds _fetch _on_take _on_read _passed_over _copies_messages _reads_roles "
-        "has_mixed_slots"
+        "_traffic _keep_rounds _fetch _on_take _on_read _passed_over _copies_messages _reads_roles"
     )
 
     def __init__(
@@ -247,7 +239,6 @@ class InQueue(Stateful):
         reads_roles: bool = False,
     ) -> None:
         self._reads_roles = reads_roles
-        self.has_mixed_slots = False
         self._traffic = traffic
         self._copies_messages = copies_messages
         self._keep_rounds = keep_rounds
@@ -280,8 +271,6 @@ class InQueue(Stateful):
         old = self._latest.get(key)
         if old is not None:
             self._traffic.replaced += 1
-            if not message.fragment and old.values.dtype != message.values.dtype:
-                self.has_mixed_slots = True
             if old.round > message.round:
                 return
         self._latest[key] = message

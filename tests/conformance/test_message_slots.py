@@ -25,11 +25,25 @@ class Requests:
         whole = node.fragments()
         for t in node.rounds():
             node.train(1)
-            node.record(requests=sum(m.values.dtype == np.int16 for m in node.inqueue.take_latest()))
-            node.outqueue.put([(1 - node.id, node.control_message(t, np.int16([1]), slot=self.slot))])
+            node.record(requests=sum(m.values.size == 1 for m in node.inqueue.take_latest()))
+            node.outqueue.put([(1 - node.id, node.control_message(t, np.float32([1]), slot=self.slot))])
             if not self.together:
                 node.train(1)
             node.outqueue.put([(1 - node.id, node.message(t, 0, whole))])
+
+
+@dataclass(frozen=True, kw_only=True)
+class Precisions:
+    """A node sends its model with two precisions, and no control message."""
+
+    synchronous: ClassVar[bool] = False
+
+    def run(self, node):
+        for t in node.rounds():
+            for dtype in (np.float16, np.float32):
+                node.outqueue.put([(1 - node.id, node.model_message(t, np.ones(3, dtype)))])
+                node.train(1)
+            node.inqueue.take_latest()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,3 +110,17 @@ def test_a_control_message_in_the_slot_of_a_fragment_gets_one_warning(slot, toge
     results = decentral.run(experiment, out=tmp_path, executor="inline", report=False)
     assert results.logs.rounds["requests"].sum() == slot * 2 * 2 * (ROUNDS - 1)
     assert "".join(capfd.readouterr()).count("one can replace the other") == 1 - slot
+
+
+@pytest.mark.slow
+def test_models_that_replace_each_other_get_no_warning(tmp_path, capfd):
+    experiment = {
+        "nodes": 2,
+        "algorithm": f"{__name__}:Precisions",
+        "data": "quadratic",
+        "train": {"lr": 0.01, "batch": 2, "local_steps": 1},
+        "run": {"max_rounds": ROUNDS},
+    }
+    results = decentral.run({"name": "slots", **experiment}, out=tmp_path, executor="inline", report=False)
+    assert results.logs.rounds["replaced"].max() > 0
+    assert "one can replace the other" not in "".join(capfd.readouterr())
