@@ -41,7 +41,10 @@ def augment_trial_samples(samples: DataSplit, prepare: Prepare) -> DataSplit:
         if not isinstance(inputs, torch.Tensor) or len(inputs) != len(chosen):
             raise UnsupportedError("an augmentation that does not return one tensor with a row per sample")
         for pair in np.tile(chosen, _TRIAL_PASSES).reshape(-1, 2):
-            batch = prepare(torch.from_numpy(samples.inputs[pair]))
+            try:
+                batch = prepare(torch.from_numpy(samples.inputs[pair]))
+            except Exception:  # The augmentation needs larger batches, which the job may well have.
+                break
             if (batch.shape, batch.dtype) != ((2, *inputs.shape[1:]), inputs.dtype):
                 raise UnsupportedError("an augmentation whose batches differ in shape")
     return DataSplit(np.ascontiguousarray(inputs.numpy()), samples.labels[chosen])

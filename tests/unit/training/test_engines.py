@@ -243,6 +243,11 @@ def test_an_augmentation_whose_batches_differ_in_shape_is_not_compiled(probabili
         assert augment_trial_samples(samples, drop_a_point).inputs.shape[1:] == (5, 3)
 
 
+def test_an_augmentation_that_needs_several_samples_passes_the_trial():
+    samples = DataSplit(np.zeros((40, 5), np.float32), np.arange(40) % 2)
+    assert augment_trial_samples(samples, lambda batch: batch + batch[3]).inputs.shape[1:] == (5,)
+
+
 def test_initial_weights_depend_on_the_seed_alone():
     generator, start = torch.Generator(), torch.ones(2)
 
