@@ -320,23 +320,40 @@ def load_study(params: Mapping[str, Any], max_jobs: int | None = None) -> Study:
 
 
 def _load_quickstart(load: Callable[..., Study]) -> Study:
-    """Return ``quickstart``, or ``default`` if only that experiment accepts the options in ``load``."""
+    """Return ``quickstart``, or ``default`` if the options in ``load`` suit only that experiment."""
     from decentral.launch.experiment.document import built_in_experiments
 
     source = built_in_experiments()[QUICKSTART].read_text(encoding="utf-8")
+    load_quickstart = partial(load, Path(QUICKSTART), source=source)
     try:
-        return load(Path(QUICKSTART), source=source)
+        study = load_quickstart()
+        if (conflict := _find_quickstart_conflict(study)) is None:
+            return study
     except ConfigError as error:
-        try:
-            study = load(DEFAULT_EXPERIMENT)
-        except ConfigError:
-            raise error from None
-        note = (
-            f"using the experiment {DEFAULT_EXPERIMENT}, which has no queues, because the options do not "
-            f"suit {QUICKSTART} ({error.problems[0]})"
-        )
-        echo(Note(note), err=True)
-        return study
+        conflict = error.problems[0]
+    try:
+        study = load(DEFAULT_EXPERIMENT)
+    except ConfigError:
+        study = None
+    if study is None:
+        return load_quickstart()
+    note = (
+        f"using the experiment {DEFAULT_EXPERIMENT}, which has no queues, because the options do not "
+        f"suit {QUICKSTART} ({conflict})"
+    )
+    echo(Note(note), err=True)
+    return study
+
+
+def _find_quickstart_conflict(study: Study) -> str | None:
+    """Return why options that ``quickstart`` has accepted do not suit it, or None if they do."""
+    if all(job.world.network.settings.queue_ms is None for job in study.jobs):
+        return "they replace its network"
+    if any(
+        arm.compute.recipients and arm.compute.time_per_round != "match_comm" for arm in study.experiment.arms
+    ):
+        return "it does not use compute.recipients"
+    return None
 
 
 def load_chosen_hosts(context: typer.Context) -> Hosts | None:

@@ -32,7 +32,10 @@ def test_it_has_queues_and_keeps_the_names_of_the_experiment_default(capsys, tmp
 
 @pytest.mark.parametrize(
     "override",
-    ["network.tcp=false", "network.contention=uplink", "run.legacy_sending=true", "network.concurrency=1"],
+    [
+        *("network.tcp=false", "network.contention=uplink", "run.legacy_sending=true"),
+        *("network=aws10", "compute.recipients=8", "network.concurrency=1"),
+    ],
 )
 def test_an_option_that_contradicts_queues_selects_default_and_says_so(override, capsys):
     contradicts = override != "network.concurrency=1"
