@@ -197,11 +197,13 @@ def show_prediction(study: Study, rounds: int | None, *, every_seed: bool) -> No
     from decentral.launch.plan.plan import representative_jobs
     from decentral.launch.plan.predict import DEFAULT_ROUNDS, predict, prediction_notes, prediction_tables
     from decentral.launch.progress.display import make_display
+    from decentral.results.reading.scenarios import group_arms
 
     start_s = time.monotonic()
-    prediction = predict(
-        representative_jobs(study, every_seed=every_seed), rounds or DEFAULT_ROUNDS, make_display(sys.stderr)
-    )
+    jobs = representative_jobs(study, every_seed=every_seed)
+    groups = group_arms(study.experiment.resolved(), [*dict.fromkeys(job.arm.name for job in jobs)])
+    scenarios = [arms for _, arms in groups]
+    prediction = predict(jobs, rounds or DEFAULT_ROUNDS, make_display(sys.stderr), scenarios)
     elapsed_s = time.monotonic() - start_s
     echo(_format_title(study.experiment))
     for title, header, rows in prediction_tables(prediction):

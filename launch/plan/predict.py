@@ -15,10 +15,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import ceil
 
+import networkx as nx
 import numpy as np
 
 from decentral import NS_PER_S
-from decentral.errors import ConfigError, format_problem
+from decentral.errors import ConfigError, format_problem, join_with_and
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.requirements import format_bytes
 from decentral.launch.plan.dry_run import MESSAGE_OUTCOMES, Prediction, TrafficAmount, emulate_job
@@ -29,11 +30,14 @@ DEFAULT_ROUNDS = 20
 DASH = "-"
 
 
-def predict(jobs: Sequence[JobSpec], rounds: int, display: Progress) -> list[Prediction]:
+def predict(
+    jobs: Sequence[JobSpec], rounds: int, display: Progress, scenarios: Sequence[Sequence[str]] = ()
+) -> list[Prediction]:
     """Predict the duration and traffic of each job. The jobs must have training turned off.
 
     A long job is emulated for only about ``rounds`` rounds, and the rest is extrapolated. The rounds are
-    counted on a node that trains at normal speed.
+    counted on a node that trains at normal speed. ``scenarios`` lists the groups of arms that are compared
+    with each other. By default, all arms are compared.
 
     Raises:
         ConfigError: a job uses the real network instead of an emulated one.
@@ -52,9 +56,20 @@ def predict(jobs: Sequence[JobSpec], rounds: int, display: Progress) -> list[Pre
                 display.job_started(*job_id, n, rounds, metric, excluded_nodes=range(n))
                 predictions.append(_predict_job(job, rounds, display, interruption))
                 display.job_ended(*job_id, "done", "")
-            return _align_consensus(predictions, interruption)
+            for arms in _merge_overlapping(scenarios or [[job.arm.name for job in jobs]]):
+                rivals = {index: each for index, each in enumerate(predictions) if each.job.arm.name in arms}
+                for index, each in zip(
+                    rivals, _align_consensus([*rivals.values()], interruption), strict=True
+                ):
+                    predictions[index] = each
+            return predictions
     finally:
         display.close()
+
+
+def _merge_overlapping(groups: Sequence[Sequence[str]]) -> list[set[str]]:
+    """Merge the groups that share an arm, because an arm has only one row in the table."""
+    return list(nx.connected_components(nx.compose_all(map(nx.path_graph, groups))))
 
 
 def _align_consensus(predictions: Sequence[Prediction], interruption: Interruption) -> list[Prediction]:
@@ -174,8 +189,12 @@ def prediction_tables(predictions: Sequence[Prediction]) -> list[tuple[str, Sequ
 def prediction_notes(predictions: Sequence[Prediction]) -> str:
     """Return the text that explains how the predictions were made and how far they hold."""
     text = "Nothing was trained."
-    if times_s := [each.consensus_s for each in predictions if not math.isnan(each.consensus)]:
+    times_s = [each.consensus_s for each in predictions if not math.isnan(each.consensus)]
+    if len({*times_s}) == 1:
         text += f" The consensus distance was measured on random vectors, at {times_s[0]:.4g} s in every arm."
+    elif times_s:
+        times = join_with_and([f"{time_s:.4g} s" for time_s in dict.fromkeys(times_s)])
+        text += f" The consensus distance was measured on random vectors, at one time per scenario: {times}."
     if any(prediction.job.arm.algorithm.name in ("topk", "choco", "jwins") for prediction in predictions):
         text += "\ntopk, choco and jwins skip unchanged values, so their predicted traffic is an upper bound."
     if all(prediction.is_complete for prediction in predictions):

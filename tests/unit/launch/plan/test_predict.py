@@ -10,9 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
 from decentral import NS_PER_S
 from decentral.errors import ConfigError, Interrupted
+from decentral.launch.cli import app
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.plan import predict as module
@@ -333,3 +335,21 @@ def test_all_arms_show_their_consensus_distance_at_the_same_time(tmp_path: Path)
         logged = events(tmp_path / job.arm.name / "metrics.jsonl")
         distances = {line["time_s"]: line["consensus"] for line in logged if line["event"] == "evaluation"}
         assert prediction.consensus == pytest.approx(distances[0.004] / distances[0.0])
+
+
+@pytest.mark.slow
+def test_a_fast_scenario_does_not_change_the_prediction_of_a_slow_one(tmp_path: Path) -> None:
+    (tmp_path / "sweep.toml").write_text(
+        'name = "sweep"\nnodes = 4\ntopology = "ring"\ndata = "quadratic"\nnetwork = "star"\n'
+        "train = { lr = 0.1, batch = 2, local_steps = 1 }\nrun.max_rounds = 4\ncompute.time_per_step = 1e-6\n"
+        '[[arm]]\nname = "A"\nalgorithm = "dpsgd"\n[[arm]]\nname = "B"\nalgorithm = "epidemic"\n'
+    )
+
+    def read_slow_consensus(bandwidths: list[float]) -> list[str]:
+        options = ["--dry-run", "--predict", f"--set=sweep.network.fast_mbps={bandwidths}"]
+        output = CliRunner().invoke(app, ["run", str(tmp_path / "sweep.toml"), *options]).output
+        assert "at one time per scenario" in output, output
+        return [line.split()[-2] for line in output.splitlines() if "fast_mbps=0.1 " in line][-2:]
+
+    assert all(0 < float(percent) < 10 for percent in read_slow_consensus([0.1, 0.01]))
+    assert read_slow_consensus([0.1, 1000]) == read_slow_consensus([0.1, 0.01])
