@@ -407,6 +407,7 @@ def read_experiment(
     *,
     small: bool = False,
     source: str | None = None,
+    keeps_grids: bool = False,
 ) -> Draft:
     """Read and validate an experiment file.
 
@@ -421,6 +422,7 @@ def read_experiment(
         small: whether to apply the file's ``[small]`` table, which scales the experiment down. It is applied
             before all other overrides.
         source: TOML text to use instead of reading the file. Error messages still refer to it as ``path``.
+        keeps_grids: whether the grids that the file inherits with ``like`` override its top-level values.
 
     Raises:
         ConfigError: the file is missing or is not TOML, or a setting or override is invalid. The error lists
@@ -429,6 +431,8 @@ def read_experiment(
     source = _read_source(path) if source is None else source
     written = parse_config_text("experiment", path, source)
     document = _inherit_from_built_in(written)
+    if keeps_grids:
+        written = {key: written[key] for key in written.keys() & {"arm", "sweep"}}
     problems: list[str] = []
     changes: list[Override] = []
     if small:

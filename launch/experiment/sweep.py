@@ -164,7 +164,9 @@ def _expand_sweep(draft: Draft) -> tuple[tuple[Arm, ...], dict[str, Variant], se
     variants: dict[str, Variant] = {}
     problems_by_arm: dict[str, list[str]] = {}
     for base, table, sweep, grid in zip(draft.arms, draft.tables, draft.sweeps, grids, strict=True):
-        varied = {key for line in select_varied_entries(sweep) for key in split_sweep_keys(line)}
+        # An arm that is held at one scenario is still compared with the other arms of that scenario.
+        lines = [*select_varied_entries(sweep), *filter(is_scenario, draft.sweep)]
+        varied = {key for line in lines for key in split_sweep_keys(line)}
         for combination in product(*grid):
             assigned = {key: value for assignment in combination for key, value in assignment.items()}
             values = {key: value for key, value in assigned.items() if key in varied}

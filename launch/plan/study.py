@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Container, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
@@ -23,6 +24,7 @@ from decentral.launch.experiment.sweep import (
     tuning_experiment,
 )
 from decentral.launch.experiment.traffic import SAMPLED_NODES
+from decentral.launch.experiment.written_values import describe_replaced_grids
 from decentral.launch.plan.compose import SharedCache, compose_job
 from decentral.launch.plan.early_stop import find_stop_problems, with_stop_target, without_stopping
 from decentral.launch.plan.isolation import run_isolated
@@ -40,6 +42,7 @@ from decentral.launch.plan.traffic import SAMPLED_FRAGMENTS, estimate_traffic
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.run_folder.input_files import read_input_files
 from decentral.launch.user_code.user_modules import make_importable
+from decentral.notes import Note
 from decentral.training.interfaces import PartlyExchanged
 from decentral.training.optimizer_state import StateExchangingTask
 from decentral.training.optimizers import check_optimizer
@@ -195,8 +198,9 @@ def load_study_file(
         DataError: a dataset is missing.
     """
     folders = [module_folder or path.parent] if module_folder is not None or os.path.isfile(path) else []
+    read = partial(read_experiment, path, overrides, seeds, small=small, source=source)
     try:
-        draft = read_experiment(path, overrides, seeds, small=small, source=source)
+        draft = read()
     except InvalidDraft as error:
         problems = list(error.problems)
         names = [component.name for arm in error.arms for component in extract_components(arm).values()]
@@ -205,10 +209,19 @@ def load_study_file(
             problems += _find_further_problems(error, error.arms, error.sweep, trained)
         raise ConfigError(problems) from None
     make_importable(draft.arms, *folders, sweep=draft.sweep, reload=reimport)
-    try:
-        experiment = expand_draft(draft)
+
+    def build(experiment: Experiment) -> Study:
         return build_study(experiment if trained else without_training(experiment), max_jobs)
+
+    try:
+        return build(expand_draft(draft))
     except ConfigError as error:
+        for _, arms in describe_replaced_grids(draft):
+            warning = f"the grids of {draft.like} override your values, which do not suit every arm"
+            remark = Note.warning(f"{warning}: {error.problems[0]}"), arms
+            with suppress(ConfigError):
+                kept = expand_draft(read(keeps_grids=True))
+                return build(kept.model_copy(update={"remarks": (remark, *kept.remarks)}))
         if further_problems := _find_further_problems(
             error, [arm.model_dump() for arm in draft.arms], draft.sweep, trained
         ):

@@ -13,6 +13,7 @@ from decentral.launch.experiment.document import built_in_experiments, merge_tab
 from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.notes import collect_notes
 from decentral.launch.plan.study import load_study_file
+from decentral.results.reading.scenarios import group_arms
 from decentral.toml_text import format_entries, format_toml
 from tests.support.random_experiments import VALUES
 
@@ -82,6 +83,23 @@ def test_a_value_of_the_file_replaces_an_inherited_grid_of_that_key():
     (note,) = list_remarks(experiment)
     assert note.startswith("NOTE: instead of the grids of winners/digits")
     assert set(list_rates(load(LIKE + "train.lr = 0.001", "sweep.train.lr=[0.2, 0.4]"), "")) == {0.2, 0.4}
+
+
+def test_a_value_that_does_not_suit_every_arm_leaves_the_grids_and_gets_a_warning():
+    text = 'like = "default_tuned"\nseeds = [1]\ntopology = { name = "regular", degree = 1 }'
+    experiment = load_study_file(Path("e.toml"), source=text).experiment
+    assert len(experiment.arms) == len(load('like = "default_tuned"').arms)
+    (warning,) = list_remarks(experiment)
+    assert warning.startswith("WARNING: the grids of default_tuned override your values")
+    assert "not connected" in warning
+
+
+def test_an_arm_that_is_held_at_one_scenario_is_compared_within_it():
+    text = BASE + 'network = "star"\nsweep."network.fast_mbps" = [10, 60]\n' + ARMS
+    experiment = load(text, "arm.Tuned.network.fast_mbps=10")
+    groups = group_arms(experiment.resolved(), [arm.name for arm in experiment.arms])
+    found = {scenario["network.fast_mbps"]: {name[:2] for name in arms} for scenario, arms in groups}
+    assert found == {10: {"Tu", "No"}, 60: {"No"}}
 
 
 def test_a_file_that_leaves_nothing_to_tune_is_still_valid():
