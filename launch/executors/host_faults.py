@@ -29,7 +29,7 @@ class _Key(NamedTuple):
 class _Attempt:
     failed_host: str | None = None  # the host that has reported the first error
     trained: set[str] = field(default_factory=set)  # the hosts on which a node has finished a round
-    own_disks: set[str] = field(default_factory=set)  # the hosts that do not write to the run folder
+    shared_disks: set[str] = field(default_factory=set)  # the hosts that write to the run folder
 
 
 class HostFaults:
@@ -52,8 +52,8 @@ class HostFaults:
         match message:
             case protocol.RoundDone():
                 attempt.trained.add(host)
-            case protocol.JobLoaded(separate_folder=True):
-                attempt.own_disks.add(host)
+            case protocol.JobLoaded(separate_folder=False):
+                attempt.shared_disks.add(host)
             case protocol.Exited(status=0):
                 pass
             case (
@@ -80,7 +80,7 @@ class HostFaults:
     def find_full_disk(self, job: Job, outcome: Outcome) -> str | None:
         """Return the host whose own disk was too full for the failed ``job``, or None."""
         attempt = self._attempts[_identify(job)]
-        is_full = attempt.failed_host in attempt.own_disks and DISK_FULL.search(outcome.cause or "")
+        is_full = attempt.failed_host not in attempt.shared_disks and DISK_FULL.search(outcome.cause or "")
         return attempt.failed_host if is_full else None
 
     def suspect_host(self, job: Job, outcome: Outcome) -> bool:

@@ -128,7 +128,8 @@ def test_full_disk_on_a_host_is_reported_as_the_cause(lab3: Lab, tmp_path: Path)
     lab3.host(2).mount_small_disk(disk, 64)
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder=disk)
     # Limit the rounds, because the launcher refuses a run that would not fit on the disk.
-    with Run(tmp_path / "run", endless_experiment(rounds=15_000), "--hosts", hosts, *SPLIT) as run:
+    options = "--hosts", hosts, *SPLIT, "--set", "run.on_node_failure=stop"
+    with Run(tmp_path / "run", endless_experiment(rounds=15_000), *options) as run:
         run.wait_for_first_round()
         with pause_node(lab3, run, 1):
             filling = lab3.exec(2, "dd", "if=/dev/zero", f"of={disk}/filler", "bs=4k", check=False)

@@ -242,3 +242,14 @@ def test_a_host_whose_own_disk_is_full_gets_no_more_jobs(has_own_disk, whole, fl
     assert ("--out" in outcome.cause) != has_own_disk
     assert run_jobs(fleet, 9, lambda name: []) == ["done"] * 9
     assert any("a" in loop.hosts for loop in fleet.loops[1:]) != has_own_disk
+
+
+def test_a_disk_that_is_full_before_the_job_has_loaded_is_recognized(fleet):
+    start_hosts(fleet, "abc", whole=True, cores=1)
+    assert "a" in fleet.start_job()
+    cause = "cannot start the nodes: [Errno 28] No space left on device"
+    fleet.send("a", 1, [protocol.ErrorReport(cause)])
+    fleet.loops[0].end("failed", cause, 4)
+    assert fleet.wait_for_outcome().host_lost
+    assert run_jobs(fleet, 9, lambda name: []) == ["done"] * 9
+    assert not any("a" in loop.hosts for loop in fleet.loops[1:])
