@@ -268,7 +268,11 @@ def _list_missing_files(facts: Mapping[str, Any], software: Software, *, copied:
         for root, name in software.user_modules.large_files:
             yield f"{Path(root, name)}, which is too large to be copied with your code; add --send-data"
     for path in facts.get("missing_paths", ()):
-        yield f"{path}, which your code reads; copy it there, or put it beside your module"
+        advice = f"put it beside your module, and open it as Path(__file__).parent / {Path(path).name!r}"
+        if Path(path).is_absolute():
+            yield f"{path}, which your code reads; copy it there, or {advice}"
+        else:
+            yield f"{path}, which your code opens relative to the working folder; {advice}"
 
 
 def describe_missing_files(plans: Iterable[DeploymentPlan]) -> list[str]:

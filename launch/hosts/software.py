@@ -213,7 +213,7 @@ class Software:
                 dataset.name: {"folders": [], "copy": f"{folder}/{dataset.copy_name}", "parts": dataset.parts}
                 for dataset in self.own_datasets
             },
-            "paths": self.user_modules.absolute_paths,
+            "paths": self.user_modules.fixed_paths,
             "folders": self.needed_data.fixed_folders,
         }
 

@@ -214,8 +214,11 @@ class Inventory:
         omitted += _describe_data_folders(listed, {*files}, omitted, {root}, root)
         return sorted({each["place"] for each in omitted if "secret" not in each["reason"]} - {*self.roots})
 
-    def list_absolute_paths(self) -> list[str]:
-        """Return the files and folders that the code has read at a place that does not move with the code."""
+    def list_fixed_paths(self) -> list[str]:
+        """Return the files and folders that the code has read at a place that does not move with the code.
+
+        A path that the code has written relative to the working folder stays relative.
+        """
         roots = {root.resolve() for root in self.roots.values()}
         paths = {
             Path(file.path)
@@ -225,7 +228,13 @@ class Inventory:
             or not any(map(Path(file.path).resolve().is_relative_to, roots))
         }
         visible = (path for path in _select_outermost(paths) if not _may_be_secret(path, Path(path.anchor)))
-        return sorted(map(str, filter(self._is_users_data, visible)))[:MAX_OPENED_FILES]
+        relative = {
+            Path(file.written_as)
+            for file in self._opened
+            if not os.path.isabs(file.written_as) and self._is_users_data(Path(file.path))
+        }
+        fixed = [*filter(self._is_users_data, visible), *_select_outermost(relative - {Path()})]
+        return sorted(map(str, fixed))[:MAX_OPENED_FILES]
 
     def _is_users_data(self, path: Path) -> bool:
         return not is_provided(path) and path.resolve() not in self.inputs

@@ -74,7 +74,7 @@ class UserModules:
     """The small files that the modules read, each as the folder of a module and a path inside it."""
     large_files: tuple[tuple[str, str], ...] = ()
     """The large files and the data folders beside the modules, in the same form."""
-    absolute_paths: tuple[str, ...] = field(default=(), compare=False)
+    fixed_paths: tuple[str, ...] = field(default=(), compare=False)
     """The files and folders that the modules read elsewhere. They are never copied."""
 
     @property
@@ -133,7 +133,7 @@ def find_user_modules(arms: Iterable[Arm]) -> UserModules:
     beside = tuple((str(root), name) for root in folders for name in inventory.list_files_in(root.resolve()))
     large = tuple((str(root), name) for root in folders for name in inventory.list_data_in(root.resolve()))
     return UserModules(
-        modules, imports, tuple(sorted(required)), beside, large, (*inventory.list_absolute_paths(),)
+        modules, imports, tuple(sorted(required)), beside, large, (*inventory.list_fixed_paths(),)
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 
 import numpy as np
@@ -64,11 +65,15 @@ def write_own_task(folder, total, extra=""):
 
 def test_doctor_names_the_files_that_the_hosts_would_lack(lab3, tmp_path):
     (tmp_path / "labels.csv").write_text("0")
-    experiment = write_own_task(tmp_path / "project", 1, f"open({str(tmp_path / 'labels.csv')!r}).close()")
+    (tmp_path / "names.csv").write_text("0")
+    paths = [str(tmp_path / "labels.csv"), os.path.relpath(tmp_path / "names.csv")]
+    experiment = write_own_task(tmp_path / "project", 1, f"[open(path).close() for path in {paths}]")
     output = run_cli(
         "doctor", experiment, "--hosts", write_hosts(lab3, tmp_path / "hosts.toml", hosts=[1])
     ).stdout
-    assert re.findall(r"h1 will lack \S+/([\w.]+),", output) == ["images", "samples.npy", "labels.csv"]
+    missing = re.findall(r"h1 will lack \S+/([\w.]+),", output)
+    assert missing == ["images", "samples.npy", "names.csv", "labels.csv"]
+    assert "names.csv, which your code opens relative to the working folder" in output
     assert output.count("add --send-data") == 2
     assert "all checks passed" not in output
 
