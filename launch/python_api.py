@@ -105,12 +105,14 @@ def read(run: str | Path | Sequence[str | Path], *, out: str | Path = RUNS) -> F
         ConfigError: a run does not exist, or the runs cannot be compared.
     """
     from decentral.launch.run_folder.folder import resolve_run_folder
+    from decentral.results.analysis.view import apply_stored_views
     from decentral.results.reading.combine import combine_runs
     from decentral.results.reading.combined_folder import list_sources
 
     runs = [run] if isinstance(run, str | PathLike) else run
-    folders = [folder for each in runs for folder in list_sources(resolve_run_folder(Path(each), Path(out)))]
-    return FinishedRun(folders[0] if len(folders) == 1 else combine_runs(folders))
+    named = [resolve_run_folder(Path(each), Path(out)) for each in runs]
+    folders = [folder for each in named for folder in list_sources(each)]
+    return FinishedRun(folders[0] if len(folders) == 1 else apply_stored_views(combine_runs(folders), named))
 
 
 def run(

@@ -43,6 +43,7 @@ from decentral.results.plots.style import (
     fit_y,
     iterate_arms,
     new_column_axes,
+    select_drawn_rows,
     shade_offline_periods,
     widen_flat_y,
 )
@@ -281,7 +282,8 @@ class Results:
         options: dict[str, Any] = {"at": point_column, "new": curves.fresh_column, "scale": curves.scale}
         has_earlier_curves = bool(axes.lines)
         drawn = []
-        for arm, style, rows in iterate_arms(run, table):
+        for arm, style, _ in iterate_arms(run, table):
+            rows = select_drawn_rows(run, table, arm)
             may_change_color = has_earlier_curves and arm not in run.colors
             new_style = avoid_used_color(style, axes) if may_change_color else style
             drawn.append(

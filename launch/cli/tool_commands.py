@@ -119,7 +119,7 @@ def report(
 ) -> None:
     """Write the report of one or several runs, or print its main table for a paper."""
     from decentral.launch.run_folder.folder import resolve_run_folder
-    from decentral.results.analysis.view import View, parse_assignments
+    from decentral.results.analysis.view import View, apply_stored_views, parse_assignments
     from decentral.results.reading.combine import combine_runs
     from decentral.results.reading.combined_folder import list_sources
     from decentral.results.reading.read import read_run
@@ -138,6 +138,7 @@ def report(
     folders = [source for each in named for source in list_sources(each)]
     parent = out if others else named[0].parent
     run = replace(combine_runs(folders), folder=parent) if folders[1:] else read_run(folders[0])
+    run = apply_stored_views(run, named)
     names = parse_assignments(run, "--rename", rename or ())
     colors = parse_assignments(run, "--color", color or ())
     run = View(tuple(arm or ()), names, colors, target, metric, higher_is_better, nodes).apply(run)

@@ -58,8 +58,8 @@ def select_first_per_round(run: Run) -> pd.DataFrame:
 def aggregate_by_own_round(run: Run) -> pd.DataFrame:
     """Return the statistics of ``aggregate_nodes`` and ``join_averaged_model`` for each job and round.
 
-    All seeds of an arm have the same rounds. A job's rows end with the last round of its slowest node, apart
-    from nodes that leave for good. The result is cached, so copy it before you modify it.
+    All seeds of an arm have the same rounds. A job's rows end with the last round of its slowest node that is
+    never offline, or else of its median node. The result is cached, so copy it before you modify it.
     """
     keys = [*JOB, "round"]
     rows = select_first_per_round(run)
@@ -82,7 +82,9 @@ def _list_points(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
         for node, period in job.presences
         if period.leave_s < np.inf or period.join_s == np.inf
     ]
-    ends = last[~last.index.isin(leaving)].groupby(JOB, observed=True).min().rename("end")
+    is_absent = last.index.isin([*leaving, *run.away[NODE].itertuples(index=False, name=None)])
+    ends = last.mask(is_absent).groupby(JOB, observed=True).min()
+    ends = ends.fillna(last.groupby(JOB, observed=True).median()).rename("end")
     parts = [rows[["arm", "round"]].iloc[:0]]
     for _, arm_rows in rows.groupby("arm", observed=True):
         rounds = arm_rows[["arm", "round"]].drop_duplicates().sort_values("round")
@@ -95,7 +97,8 @@ def _list_points(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
 def _place_averages(run: Run) -> pd.DataFrame:
     """Return the evaluations of the averaged model, each at the mean round of its own job's nodes."""
     rows = _place_evaluations(run)
-    averages = metrics.select_curve_rows(run.averages)
+    splits = metrics.select_curve_rows(run.averages)["split"]
+    averages = run.averages[run.averages["split"].isin(splits)]
     means = rows[rows["instant"]].groupby([*JOB, "time_s"], observed=True)["round"].mean().rename("mean")
     finals = metrics.select_final_rows(run.evaluations).groupby(JOB, observed=True)["finished"].mean()
     averages = averages.join(means, on=[*JOB, "time_s"]).join(finals, on=JOB)

@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ from decentral.files.run_records import (
 )
 from decentral.results.analysis.metrics import find_metric_columns
 from decentral.results.analysis.sweeps import find_tuning_run
+from decentral.results.reading.combined_folder import list_views
 from decentral.results.reading.evaluations import hide_diverged, mark_undefined
 from decentral.results.reading.run_data import Metric, Run
 from decentral.results.reading.scenarios import map_base_arms
@@ -55,7 +57,16 @@ class View:
         if self.target is not None:
             run = _set_target(run, float(self.target))
         options = (f"{key} = {value!r}" for key, value in vars(self).items() if value != getattr(View(), key))
-        return replace(_select_arms(run, self), view=(*run.view, *options))
+        selected = _select_arms(run, self)
+        values = vars(self) | {"names": dict(self.names), "colors": dict(self.colors)}
+        return replace(selected, view=(*run.view, *options), view_options=(*run.view_options, values))
+
+
+def apply_stored_views(run: Run, folders: Sequence[Path]) -> Run:
+    """Return ``run`` as the report in ``folders`` shows it, if they are one folder of a combined report."""
+    for options in list_views(folders[0]) if len(folders) == 1 else ():
+        run = replace(View(**options), arms=tuple(options["arms"])).apply(run)
+    return run
 
 
 def list_arm_names(run: Run) -> list[str]:

@@ -312,6 +312,8 @@ def explain_curves(run: Run) -> str:
         return f"Each curve is the mean over nodes for a single seed.{names}"
     seeds = "\u2013".join(str(count) for count in dict.fromkeys((counts[0], counts[-1])))
     thin = " Thin lines show individual seeds." if set(counts) & set(SEEDS_DRAWN) else ""
+    if not run.complete:
+        thin += " An arm with finished jobs is drawn without its unfinished jobs."
     band = (
         " The band is the 95 % confidence interval, clipped to the axes."
         if counts[-1] >= MIN_SEEDS_FOR_CI
@@ -340,7 +342,7 @@ def _explain_round_axis(run: Run) -> str:
         return ""
     return (
         " Each node counts with its model after that round, which is interpolated if the node was not "
-        "evaluated then. A curve ends with the last round of the slowest node."
+        "evaluated then. A curve ends with the last round of the slowest node that is never offline."
     )
 
 

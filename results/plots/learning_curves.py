@@ -42,6 +42,7 @@ from decentral.results.plots.style import (
     metric_scale,
     new_figure,
     select_complete_rows,
+    select_drawn_rows,
     shade_offline_periods,
     shade_periods,
     try_log_y,
@@ -90,7 +91,7 @@ def plot_metric_over_bytes(run: Run) -> Figure | None:
     table["total_bytes"] /= size
     drawn = []
     for arm, style in assign_curve_styles(run).items():
-        if len(rows := table[table["arm"] == arm]):
+        if len(rows := select_drawn_rows(run, table, arm)):
             options: Any = {"at": "point", "new": "fresh", "scale": metric_scale(run)}
             drawn.append(draw_curve(axes, rows, "total_bytes", "node_avg", style, **options))
     fit_y(axes, *metric_range(run))
@@ -201,7 +202,7 @@ def plot_loss(run: Run) -> Figure | None:
     drawn: dict[str, ArmStyle] = {}
     for axes, (table, name, label) in zip(all_axes, panels, strict=True):
         for arm, style in assign_curve_styles(run).items():
-            if len(rows := table[table["arm"] == arm]):
+            if len(rows := select_drawn_rows(run, table, arm)):
                 drawn[arm] = draw_curve(axes, rows, "round", name, style)
         try_log_y(axes)
         fit_y(axes, lowest=0.0)
@@ -268,7 +269,7 @@ def plot_curves(
     )
     for axes, panel, title in zip(all_axes, layout, titles, strict=True):
         for arm, name in panel.lines.items():
-            if len(rows := table[table["arm"] == arm]):
+            if len(rows := select_drawn_rows(run, table, arm)):
                 style = styles[name]
                 drawn[name] = draw_curve(axes, rows, x, y, style, new=fresh_column, scale=scale)
                 if dashed:

@@ -355,7 +355,7 @@ def compute_limits(
     """
     low, high = float(values.min()), float(values.max())
     if log:
-        margin = (high / low) ** 0.05
+        margin = (high / low if high > low else 10) ** 0.05
         return low / margin, high * margin
     span = high - low
     if span <= 1e-9 * max(abs(low), abs(high)):
@@ -516,6 +516,13 @@ def iterate_arms(run: Run, table: pd.DataFrame) -> Iterator[tuple[str, ArmStyle,
         rows = table[table["arm"] == arm]
         if len(rows):
             yield arm, style, rows
+
+
+def select_drawn_rows(run: Run, table: pd.DataFrame, arm: str) -> pd.DataFrame:
+    """Return the rows for the curve of ``arm``. Unfinished jobs count only if the arm has no finished job."""
+    rows = table[table["arm"] == arm]
+    finished = rows[rows["seed"].isin([job.seed for job in run.jobs if job.arm == arm and job.complete])]
+    return finished if len(finished) else rows
 
 
 def select_complete_rows(table: pd.DataFrame) -> pd.DataFrame:

@@ -92,9 +92,9 @@ def _sign(run: Run) -> float:
 
 
 def _find_full_length_sweep(run: Run) -> Run | None:
-    """Return the run that holds the sweep, or None if there is none or if its jobs were stopped early."""
+    """Return the run that holds the sweep, or None if there is none or if its jobs have no final metric."""
     sweep_run = find_sweep_run(run)
-    return None if sweep_run is None or sweep_run.stopped_jobs else sweep_run
+    return None if sweep_run is None or sweep_run.stopped_jobs or run.is_untrained else sweep_run
 
 
 def plot_sweep_metric(run: Run) -> Figure | None:

@@ -5,6 +5,9 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
+from typing import Any
+
+import numpy as np
 
 from decentral.files.atomic_write import write_atomically
 from decentral.files.event_log import read_json
@@ -21,7 +24,17 @@ def record_sources(run: Run, folder: Path) -> None:
         paths.append(
             os.path.relpath(source.folder, folder.resolve()) if is_same_drive else str(source.folder)
         )
-    write_atomically(folder / _FILE, json.dumps({"runs": paths}, indent=1).encode())
+    text = json.dumps({"runs": paths, "views": run.view_options}, indent=1, default=_convert_for_json)
+    write_atomically(folder / _FILE, text.encode())
+
+
+def _convert_for_json(value: Any) -> Any:
+    return np.asarray(value).tolist()
+
+
+def list_views(folder: Path) -> list[dict[str, Any]]:
+    """Return the options of each view that the combined report in ``folder`` has applied."""
+    return list(read_json(folder / _FILE).get("views", ())) if (folder / _FILE).is_file() else []
 
 
 def list_sources(folder: Path) -> list[Path]:

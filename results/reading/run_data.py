@@ -267,6 +267,7 @@ class Run:
             field that a server recorded. Its index continues the index of ``rounds``.
         sources: the runs that this run combines, if any.
         view: the options of the views that were applied to the run, as text. Views set the next attributes.
+        view_options: the same options as values, with one table per view.
         colors: the colors that the user has chosen, by arm.
         keeps_order: whether tables keep the order of the arms, instead of starting with the best arm.
         shows_deviation: whether tables show the standard deviation over seeds instead of an interval.
@@ -297,6 +298,7 @@ class Run:
     warnings: tuple[str, ...] = ()
     tuning: Run | None = None
     shows_deviation: bool = False
+    view_options: tuple[Mapping[str, Any], ...] = ()
 
     @property
     def name(self) -> str:

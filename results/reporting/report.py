@@ -231,7 +231,7 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         reading=explain_curves(run),
         facts=list_facts(run),
         banner=build_banner(run),
-        sweep=sweep_tables.build_sweep_section(run) if is_sweep else None,
+        sweep=sweep_tables.build_sweep_section(run) if is_sweep and not run.is_untrained else None,
         tuning=sweep_tables.build_tuning_section(run),
         notes=[
             *list_warnings(run),

@@ -114,6 +114,27 @@ def test_an_asynchronous_curve_interpolates_within_each_node_and_ends_with_the_s
     assert values == pytest.approx(expected)
 
 
+@pytest.mark.parametrize("offline", [[0], [0, 1, 2, 3]])
+def test_a_node_that_is_mostly_offline_does_not_end_the_curve(offline, tmp_path):
+    timeline = [{"from_s": 2.5, "until_s": 3.5, "nodes": offline, "away": True}]
+    timeline.append({"from_s": 4.5, "until_s": 19.5, "nodes": [0], "away": True})
+    results = run(
+        tmp_path,
+        arm=[{"name": "Async", "algorithm": {"name": "divshare", "recipients": 3}}],
+        seeds=[1],
+        timeline=timeline,
+        train={"lr": 0.02, "batch": 4, "local_steps": 1},
+        compute={"time_per_round": 1.0},
+        run={"time_limit_s": 20.0, "test_every_s": 1.0},
+    )
+    assert read_curves(results, over="rounds")["Async"][-1, 0] >= 18
+
+
+def test_the_averaged_model_has_its_last_round_on_every_network(results):
+    curves = read_curves(results, score="avg_model", over="rounds")
+    assert {curve[-1, 0] for curve in curves.values()} == {ROUNDS}
+
+
 def read_cells(table, arm):
     (row,) = (line for line in table.splitlines() if line.startswith(f"| {arm} "))
     return [[*map(float, re.findall(r"[\d.]+", cell))] for cell in row.split("|")[2:-1]]
@@ -185,11 +206,12 @@ def test_the_command_reads_a_combined_folder_and_saves_figures_for_a_column(tmp_
         return result.stdout
 
     folders = [run(tmp_path, arm=[arm], seeds=[1]).folder for arm in list_arms("ideal")[:2]]
-    report(*folders, "--figures", "pdf", "--width", "column")
+    view = "--rename", "Local ideal=Mine", "--target", "0.5"
+    report(*folders, *view, "--figures", "pdf", "--width", "column")
     (combined,) = tmp_path.glob("combined-report-*")
     assert b"MediaBox [ 0 0 226.8 " in (combined / "paper" / "score_rounds.pdf").read_bytes()
-    assert report(combined, "--table", "latex") == report(*folders, "--table", "latex")
-    assert list(dc.read(combined).summary.index) == ["FedAvg ideal", "Local ideal"]
+    assert report(combined, "--table", "latex") == report(*folders, *view, "--table", "latex")
+    assert list(dc.read(combined).summary.index) == ["FedAvg ideal", "Mine"]
 
 
 def test_a_run_without_training_shows_the_network(tmp_path):

@@ -279,11 +279,12 @@ def test_traffic_is_omitted_for_an_arm_interrupted_before_the_target(tmp_path: P
 
 
 @pytest.mark.slow
-def test_a_mean_curve_ends_with_its_first_seed(tmp_path: Path) -> None:
+def test_an_unfinished_seed_does_not_shorten_the_curve_of_the_finished_ones(tmp_path: Path) -> None:
     run = read_run(SyntheticRun(stop={("mosaic", 2): 12}, state="failed").write(tmp_path / "run"))
-    figure = figures.plot_node_std(run)
-    _, all_seeds = curve(figure, 0)
-    assert np.isfinite(all_seeds).tolist() == [True, True, True]
+    whole = read_run(SyntheticRun().write(tmp_path / "whole"))
+    rounds, values = curve(figures.plot_node_std(run), 0)
+    assert list(rounds) == list(curve(figures.plot_node_std(whole), 0)[0])
+    assert np.isfinite(values).all()
 
 
 @pytest.mark.slow
