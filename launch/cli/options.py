@@ -324,19 +324,20 @@ def _load_quickstart(load: Callable[..., Study]) -> Study:
     from decentral.launch.experiment.document import built_in_experiments
 
     source = built_in_experiments()[QUICKSTART].read_text(encoding="utf-8")
-    load_quickstart = partial(load, Path(QUICKSTART), source=source)
+    outcome: Study | ConfigError
     try:
-        study = load_quickstart()
-        if (conflict := _find_quickstart_conflict(study)) is None:
-            return study
+        outcome = load(Path(QUICKSTART), source=source)
+        if (conflict := _find_quickstart_conflict(outcome)) is None:
+            return outcome
     except ConfigError as error:
+        outcome = error
         conflict = error.problems[0]
     try:
         study = load(DEFAULT_EXPERIMENT)
     except ConfigError:
-        study = None
-    if study is None:
-        return load_quickstart()
+        if isinstance(outcome, ConfigError):
+            raise outcome from None
+        return outcome
     note = (
         f"using the experiment {DEFAULT_EXPERIMENT}, which has no queues, because the options do not "
         f"suit {QUICKSTART} ({conflict})"
