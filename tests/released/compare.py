@@ -52,16 +52,17 @@ def run_program(program, tree):
             if process.returncode:
                 break
         output.seek(0)
-        text = output.read().replace(str(folder), "FOLDER").replace(str(tree), "CHECKOUT")
+        text = output.read().replace(sys.executable, "python")
+        text = text.replace(str(folder), "FOLDER").replace(str(tree), "CHECKOUT")
     return Result(process.returncode, list_statements(text), cpu_s)
 
 
 def list_statements(text):
-    """Return the rows and sentences of a command's output, without its progress and its dates."""
+    """Return the rows and sentences of a command's output, without progress, dates and free memory."""
     statements = []
     for line in text.splitlines():
         if not _PROGRESS.match(line):
-            words = re.sub(r"^\[[\d:]+\] |-\d{8}-\d{6}|─", "", line).split()
+            words = re.sub(r"^\[[\d:]+\] |-\d{8}-\d{6}|─|(?<=this machine) \([\d.]+ GB\)", "", line).split()
             statements += filter(None, re.split(r"(?<=\.) (?=[A-Z])", " ".join(words)))
     return statements
 
