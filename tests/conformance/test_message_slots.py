@@ -112,7 +112,7 @@ def test_a_control_message_in_the_slot_of_a_fragment_gets_one_warning(slot, toge
     assert "".join(capfd.readouterr()).count("one can replace the other") == 1 - slot
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_models_that_replace_each_other_get_no_warning(tmp_path, capfd):
     experiment = {
         "nodes": 2,

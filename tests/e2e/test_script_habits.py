@@ -263,6 +263,7 @@ def test_a_method_in_a_notebook_sees_the_current_global_variables(kernel: Any) -
     assert reply["content"]["status"] == "ok", reply["content"]
 
 
+@pytest.mark.exhaustive
 def test_a_skipped_command_is_named_and_an_option_runs_it(tmp_path: Path) -> None:
     top = """
 import subprocess, tempfile

@@ -24,7 +24,8 @@ def run(machine: Machine, executor: str, **variables: str):
     return output, manifest.parent, "\n".join(json.loads(manifest.read_bytes())["notes"])
 
 
-@pytest.mark.parametrize("executor", ["inline", pytest.param("processes", marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_attention_is_deterministic_and_other_models_still_run(machine: Machine, executor: str) -> None:
     arms = {
         "attention": GRADIENTS | {"data.name": "gpu_tasks:ATTENTION"},
