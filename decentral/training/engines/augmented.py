@@ -43,8 +43,8 @@ def augment_trial_samples(samples: DataSplit, prepare: Prepare) -> DataSplit:
         for pair in np.tile(chosen, _TRIAL_PASSES).reshape(-1, 2):
             try:
                 batch = prepare(torch.from_numpy(samples.inputs[pair]))
-            except Exception:  # The augmentation needs larger batches, which the job may well have.
-                break
+            except (RuntimeError, ValueError, IndexError, AssertionError):
+                break  # The augmentation needs more than two samples, and the job's batches may have them.
             if (batch.shape, batch.dtype) != ((2, *inputs.shape[1:]), inputs.dtype):
                 raise UnsupportedError("an augmentation whose batches differ in shape")
     return DataSplit(np.ascontiguousarray(inputs.numpy()), samples.labels[chosen])
