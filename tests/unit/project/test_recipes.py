@@ -33,6 +33,7 @@ FIGURES = {
     },
     **{f"divshare/{name}_movielens": ["score_time"] for name in ("fig4", "fig7")},
     "divshare/fig4_movielens_long_rounds": ["score_time"],
+    "divshare/appendix_b": ["score_time"],
     **{
         f"divshare/{name}": ["sweep", "sweep_time"]
         for name in (
@@ -174,6 +175,16 @@ def test_no_recipe_claims_to_reproduce_a_paper() -> None:
     """The papers leave settings open, so a recipe can only follow a figure and name its differences."""
     texts = {name: path.read_text(encoding="utf-8") for name, path in built_in_experiments().items()}
     assert [name for name, text in texts.items() if "reproduces" in text.lower()] == []
+
+
+def test_appendix_b_differs_from_the_runs_without_queues_only_in_its_network() -> None:
+    earlier = [read_experiment(Path(name)) for name in ("five_algorithms", "five_algorithms_controls")]
+    without_queues = {arm.name: arm for experiment in earlier for arm in experiment.arms}
+    network = read_experiment(Path("five_algorithms_queues")).arms[0].network
+    for arm in read_experiment(Path("divshare/appendix_b")).arms:
+        assert arm.model_dump(exclude={"network"}) == without_queues[arm.name].model_dump(exclude={"network"})
+        assert arm.network == network
+        assert compose_job(arm, 1).world.compute.nominal_ns == pytest.approx(0.2875e9, rel=2e-4)
 
 
 def test_table_1_has_the_settings_of_the_paper() -> None:
