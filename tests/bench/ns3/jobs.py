@@ -27,6 +27,7 @@ def measure_job(spec, *, on_ns3, target=None):
     * ``deliveries``: the messages of an asynchronous algorithm that arrive per second.
     * ``age_s``: the mean time from the enqueuing of a message to its arrival.
     * ``age_at_slow_s``: the same from the fastest nodes to the others, if the bandwidths differ.
+    * ``consensus_left``: the final consensus distance divided by the initial one, unless that is 0.
     * ``to_target_s``: when the mean accuracy or RMSE over the nodes first reaches ``target``.
     * ``cpu_s``: the CPU time of the whole job.
     """
@@ -48,7 +49,10 @@ def measure_job(spec, *, on_ns3, target=None):
         if outcome.state != "done":
             raise RuntimeError(outcome.cause)
         logs = [events(folder.node_log(node)) for node in range(spec.arm.nodes)]
+        distances = [line["consensus"] for line in events(folder.metrics) if line["event"] == "evaluation"]
     figures = summarize_traffic(created[-1], logs, synchronous=spec.world.synchronous)
+    if distances[0]:
+        figures["consensus_left"] = distances[-1] / distances[0]
     if target is not None:
         figures["to_target_s"] = find_time_to_target(logs, target)
     return figures | {"cpu_s": time.process_time() - start_s}
