@@ -64,14 +64,18 @@ def describe_source(run: Run, job: Job, file: str) -> dict[str, Any]:
     states = [session["git"] for session in sessions if session["git"]]
     commits = [state["commit"][:8] + " with changes" * state["dirty"] for state in states]
     command = re.sub(r" --out[ =]\S+", "", " ".join(run.manifest["command"]))  # The folder affects no result.
-    return {
+    source = {
         "file": file,
         "seed": job.seed,
         "finished": job.complete,
         "commits": list(dict.fromkeys(commits)),
         "command": command,
-        **(describe_time_use(run, job) if job.complete else {}),
     }
+    if job.complete:
+        source |= describe_time_use(run, job)
+    if job.complete and len(run.jobs) == 1:  # The manifest has only the CPU time of the whole run.
+        source["cpu_s"] = round(sum(host["cpu_s"] for session in sessions for host in session["hosts"]))
+    return source
 
 
 def export_curves(run: Run, folder: Path) -> None:

@@ -20,6 +20,7 @@ from tests.support.harness import events
 from tests.support.paths import ROOT
 
 CURVES = ROOT / "docs/curves"
+STUDY_ARMS = ("DivShare", "Mosaic", "AD-PSGD", "SWIFT", "EL")
 EXPERIMENT = {
     "name": "tiny",
     "nodes": 4,
@@ -60,13 +61,14 @@ def test_exported_curve_has_the_means_of_the_node_logs(tmp_path: Path) -> None:
         fmean(log[-1]["total_bytes"] for log in logs), 1e-5
     )
     assert source["waiting_fast"] == 0  # The network is ideal, and all nodes are equally fast.
+    assert source["cpu_s"] == round(read_run(run.folder).manifest["hosts"][0]["cpu_s"])
 
     (tmp_path / source["file"]).write_text("an earlier result", encoding="utf-8")
     export_curves(read_run(run.folder), tmp_path)
     assert (tmp_path / source["file"]).read_text(encoding="utf-8") == "an earlier result"
 
 
-@pytest.mark.parametrize("index", sorted(CURVES.glob("*/sources.json")), ids=lambda path: path.parent.name)
+@pytest.mark.parametrize("index", sorted(CURVES.rglob("sources.json")), ids=lambda path: path.parent.name)
 def test_only_finished_arms_have_a_final_accuracy_on_all_test_images(index: Path) -> None:
     sources = json.loads(index.read_text(encoding="utf-8"))
     for source in sources.values():
@@ -144,6 +146,58 @@ def test_the_study_with_queues_and_its_table_follow_the_tuning() -> None:
         cells[ways.index(best)] = f"**{cells[ways.index(best)]}**"
         models = f"{ways[0][key]}, {ways[1][key]}"
         assert f"| {arm['name']} | {models} | {', '.join(cells[:2])} | {', '.join(cells[2:])} |" in page
+
+
+def read_study(arm: str) -> list[tuple[dict, list[dict[str, str]]]]:
+    """Return the source and the evaluations of each finished job of ``arm`` in the study with queues."""
+    jobs = []
+    for index in sorted(CURVES.glob("five-algorithms-queues/*/sources.json")):
+        source = json.loads(index.read_text(encoding="utf-8")).get(arm)
+        if source and source["finished"]:
+            assert index.parent.name == f"seed-{source['seed']}"
+            assert f"five_algorithms_queues --arm {arm} --seeds {source['seed']} " in source["command"]
+            assert "--set" not in source["command"]
+            jobs.append((source, read_rows(index.parent / source["file"])))
+    return jobs
+
+
+def format_interval(rows: list[dict[str, str]], column: str, scale: float, digits: int) -> str:
+    values = [scale * float(row[column]) for row in rows]
+    mean = f"{fmean(values):.{digits}f}"
+    return f"{mean} ± {4.3027 * sem(values):.{digits}f}" if len(values) == 3 else mean
+
+
+@pytest.mark.parametrize("arm", STUDY_ARMS)
+def test_the_table_of_the_study_with_queues_matches_its_curves(arm: str) -> None:
+    page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
+    jobs = read_study(arm)
+    cells = [arm, f"{len(jobs)} of 3"]
+    if jobs:
+        above = [[row for row in rows[:-1] if float(row["node_avg"]) >= 0.6] for _, rows in jobs]
+        firsts = [rows[0] for rows in above if rows]
+        if len(firsts) == len(jobs):
+            cells.append(format_interval(firsts, "time_s", 1, 0))
+            cells.append(format_interval(firsts, "total_bytes", 1e-6, 0))
+        else:
+            cells += [f"Reached by {len(firsts)} of {len(jobs)}", ""]
+        finals = [rows[-1] for _, rows in jobs]
+        cells += [format_interval(finals, name, 100, 1) for name in ("node_avg", "avg_model")]
+        cells.append(f"{fmean(float(row['round']) for row in finals):.0f}")
+        waiting = [source[name] for source, _ in jobs for name in ("waiting_fast", "waiting_slow")]
+        cells.append(f"{100 * fmean(waiting):.0f}")
+    assert f"| {' | '.join(cells)} |" in page
+
+
+def test_the_figure_of_the_study_with_queues_has_the_means_over_the_seeds() -> None:
+    script = runpy.run_path(str(CURVES / "draw_queues.py"))
+    panels = script["draw_study"](script["read_finished_jobs"]()).axes
+    for jobs in filter(None, map(read_study, STUDY_ARMS)):
+        points = list(zip(*(rows[:-1] for _, rows in jobs), strict=True))
+        accuracies = [100 * fmean(float(row["node_avg"]) for row in rows) for rows in points]
+        for axes, column, unit in zip(panels, ("time_s", "total_bytes"), (1, 1e6), strict=True):
+            (line,) = (line for line in axes.lines if list(line.get_ydata()) == pytest.approx(accuracies))
+            means = [fmean(float(row[column]) for row in rows) / unit for rows in points]
+            assert list(line.get_xdata()) == pytest.approx(means)
 
 
 def test_the_errors_of_the_study_against_ns3_are_those_on_the_page() -> None:
