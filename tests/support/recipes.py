@@ -53,6 +53,8 @@ def reduce_arms(recipe: Draft, nodes: int | None, steps: int | None) -> dict[str
             kept = [values[0], values[-1]]
             if line == "network.stragglers":
                 kept = [scale_stragglers(count) for count in kept]
+            if line == "algorithm.exchanges" and steps:
+                kept = sorted({min(steps, count) for count in kept})
             overrides[f"{prefix if line in own_lines else ''}sweep.{json.dumps(line)}"] = kept
         if "stragglers" in arm.network.settings and "network.stragglers" not in sweep:
             overrides[f"{prefix}network.stragglers"] = scale_stragglers(arm.network.settings["stragglers"])

@@ -123,6 +123,10 @@ def test_recipe_runs_with_its_own_data_and_model(
             registry.build("task", first.data).check()
     except DataError as error:
         pytest.skip(f"{first.data.name} is not available: {error}")
+    except ConfigError as error:
+        if "is not cached" not in str(error):
+            raise
+        pytest.skip(f"the pretrained model is not available: {error}")
 
     overrides = reduce_recipe(recipe, ROUNDS)
     if recipe.target is not None:  # The figures of the time to the target need a target that is reached.
