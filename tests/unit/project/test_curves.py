@@ -207,7 +207,7 @@ def test_the_errors_of_the_study_against_ns3_are_those_on_the_page() -> None:
     means = [error for (_, figure), error in errors.items() if figure in ("deliveries", "age_s", "round_s")]
     assert len(means) == 2 * 5
     assert f"within {max(means):.0f} % of [ns-3]" in page
-    assert f"{errors.pop(('DivShare', 'age_at_slow_s')):.0f} % too young" in page
+    assert f"{errors.pop(('DivShare', 'age_at_slow_s')):.0f} % less time" in page
     assert all(error <= 15 for (_, figure), error in errors.items() if figure != "cpu_s")
     emulated, ns3 = (100 * float(rows["DivShare", "consensus_left"][name]) for name in ("queues", "ns3"))
     assert f"{emulated:.1f} % of the distance between its models remains, and {ns3:.1f} % on ns-3" in page
