@@ -44,6 +44,12 @@ def read_finished_jobs() -> pd.DataFrame:
     return jobs.assign(megabytes=jobs["total_bytes"] / 1e6)
 
 
+def select_common_times(curves: pd.DataFrame) -> pd.DataFrame:
+    """Keep the times at which all seeds were evaluated. A job may lack the evaluation at the time limit."""
+    seeds = curves.groupby("time_s")["seed"].transform("nunique")
+    return curves[seeds == curves["seed"].nunique()]
+
+
 def draw_study(jobs: pd.DataFrame) -> Figure:
     """Draw each arm's mean accuracy over time and over traffic. A band spans the accuracies of the seeds."""
     styles = assign_styles(ARMS)
@@ -53,7 +59,7 @@ def draw_study(jobs: pd.DataFrame) -> Figure:
     for axes, (x, label) in zip(panels, PANELS.items(), strict=True):
         for arm, curves in jobs[~jobs["final"]].groupby("arm"):
             style = styles[str(arm)]
-            points = curves.groupby("time_s")
+            points = select_common_times(curves).groupby("time_s")
             accuracies = points["node_avg"]
             xs = points[x].mean()
             axes.plot(xs, accuracies.mean(), color=style.color, marker=style.marker, markevery=6, ms=4)
