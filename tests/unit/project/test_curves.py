@@ -192,8 +192,11 @@ def test_the_figure_of_the_study_with_queues_has_the_means_over_the_seeds() -> N
     script = runpy.run_path(str(CURVES / "draw_queues.py"))
     panels = script["draw_study"](script["read_finished_jobs"]()).axes
     for jobs in filter(None, map(read_study, STUDY_ARMS)):
-        points = list(zip(*(rows[:-1] for _, rows in jobs), strict=False))  # Up to the shortest curve.
-        assert all(len({row["time_s"] for row in rows}) == 1 for rows in points)
+        # Only the evaluation at the time limit may be missing.
+        points = list(zip(*(rows[:-1] for _, rows in jobs), strict=False))
+        assert len(points) in (60, 61)
+        for index, rows in enumerate(points):
+            assert {float(row["time_s"]) for row in rows} == {2.5 * index}
         accuracies = [100 * fmean(float(row["node_avg"]) for row in rows) for rows in points]
         for axes, column, unit in zip(panels, ("time_s", "total_bytes"), (1, 1e6), strict=True):
             (line,) = (line for line in axes.lines if list(line.get_ydata()) == pytest.approx(accuracies))
