@@ -466,6 +466,8 @@ def _describe_fastest_arm(run: Run, target: Target, fastest: str) -> str:
     others.sort(key=lambda arm: (np.isinf(bounds[arm]).sum(), bounds[arm][:, 1].mean()))
     if _find_first_arm(run, target) is not None:
         support = {1: "With a single seed, ", 2: "With both seeds, "}.get(_count_seeds(run), "")
+        if others[1:] and all(np.isinf(bounds[arm][:, 1]).all() for arm in others):
+            return f"{support}{reached} first, {duration}; no other arm reached it."
         subject = f"the next arm, {others[0]}," if others[1:] else others[0]
         comparison = _describe_rival(run, times, others[0], fastest)
         return f"{support}{reached} first, {duration}; {subject} {comparison}."

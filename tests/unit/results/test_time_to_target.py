@@ -279,6 +279,13 @@ HEADLINE_CASES: dict[str, tuple[SyntheticRun, str]] = {
         SyntheticRun(arms=(FAST, SyntheticArm(name="weak", level=0.4)), target=0.5),
         "fast reached 50 % accuracy first, after 1.25 to 2.50 s; weak did not reach it within 5 s.",
     ),
+    "one alone of three": (
+        SyntheticRun(
+            arms=(FAST, SyntheticArm(name="weakest", level=0.2), SyntheticArm(name="weak", level=0.4)),
+            target=0.5,
+        ),
+        "fast reached 50 % accuracy first, after 1.25 to 2.50 s; no other arm reached it.",
+    ),
     "nobody": (
         SyntheticRun(arms=(FAST, SLOW), target=0.99),
         "No arm reached 99 % accuracy within 5 s.",
