@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import runpy
 from collections import defaultdict
@@ -14,13 +13,11 @@ import pytest
 from scipy.stats import sem
 
 import decentral
-from decentral.launch.plan.study import load_study_file
 from decentral.results.reading.read import read_run
+from tests.support.curves import CURVES, read_rows
 from tests.support.harness import events
 from tests.support.paths import ROOT
 
-CURVES = ROOT / "docs/curves"
-STUDY_ARMS = ("DivShare", "Mosaic", "AD-PSGD", "SWIFT", "EL")
 EXPERIMENT = {
     "name": "tiny",
     "nodes": 4,
@@ -32,10 +29,6 @@ EXPERIMENT = {
     "run": {"max_rounds": 4, "test_after": 2},
     "evaluate": {"samples": 50},
 }
-
-
-def read_rows(file: Path) -> list[dict[str, str]]:
-    return list(csv.DictReader(file.read_text(encoding="utf-8").splitlines()))
 
 
 @pytest.mark.slow
@@ -128,93 +121,6 @@ def test_table_of_mosaic_with_non_iid_data_matches_its_curves(experiment: str) -
         cells = [arm, "Yes" if source["finished"] else "No", last["round"], f"{int(last['samples']):,}"]
         cells += [f"{100 * float(last[name]):.1f}" for name in ("node_avg", "node_std", "avg_model")]
         assert f"| {' | '.join(cells)} |" in page
-
-
-def test_the_study_with_queues_and_its_table_follow_the_tuning() -> None:
-    page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
-    rows = read_rows(CURVES / "five-algorithms-queues-tuning.csv")
-    arms = load_study_file(Path("five_algorithms_queues"), [], [1]).experiment.resolved()["arms"]
-    assert len(rows) == 4 * len(arms)
-    for arm in arms:
-        ways = [row for row in rows if row["arm"] == arm["name"]]
-        best = max(ways, key=lambda row: float(row["node_avg"]))
-        (key,) = (key for key in best if key.startswith(("algorithm.", "topology.")) and best[key])
-        for name in (key, "network.concurrency"):
-            table, _, setting = name.partition(".")
-            assert str(arm[table]["settings"][setting]) == best[name]
-        cells = [f"{100 * float(row['node_avg']):.1f}" for row in ways]
-        cells[ways.index(best)] = f"**{cells[ways.index(best)]}**"
-        models = f"{ways[0][key]}, {ways[1][key]}"
-        assert f"| {arm['name']} | {models} | {', '.join(cells[:2])} | {', '.join(cells[2:])} |" in page
-
-
-def read_study(arm: str) -> list[tuple[dict, list[dict[str, str]]]]:
-    """Return the source and the evaluations of each finished job of ``arm`` in the study with queues."""
-    jobs = []
-    for index in sorted(CURVES.glob("five-algorithms-queues/*/sources.json")):
-        source = json.loads(index.read_text(encoding="utf-8")).get(arm)
-        if source and source["finished"]:
-            assert index.parent.name == f"seed-{source['seed']}"
-            assert f"five_algorithms_queues --arm {arm} --seeds {source['seed']} " in source["command"]
-            assert "--set" not in source["command"]
-            jobs.append((source, read_rows(index.parent / source["file"])))
-    return jobs
-
-
-def format_interval(rows: list[dict[str, str]], column: str, scale: float, digits: int) -> str:
-    values = [scale * float(row[column]) for row in rows]
-    mean = f"{fmean(values):.{digits}f}"
-    return f"{mean} ± {4.3027 * sem(values):.{digits}f}" if len(values) == 3 else mean
-
-
-@pytest.mark.parametrize("arm", STUDY_ARMS)
-def test_the_table_of_the_study_with_queues_matches_its_curves(arm: str) -> None:
-    page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
-    jobs = read_study(arm)
-    cells = [arm, f"{len(jobs)} of 3"]
-    if jobs:
-        above = [[row for row in rows[:-1] if float(row["node_avg"]) >= 0.6] for _, rows in jobs]
-        firsts = [rows[0] for rows in above if rows]
-        if len(firsts) == len(jobs):
-            cells.append(format_interval(firsts, "time_s", 1, 0))
-            cells.append(format_interval(firsts, "total_bytes", 1e-6, 0))
-        else:
-            cells += [f"Reached by {len(firsts)} of {len(jobs)}", ""]
-        finals = [rows[-1] for _, rows in jobs]
-        cells += [format_interval(finals, name, 100, 1) for name in ("node_avg", "avg_model")]
-        cells.append(f"{fmean(float(row['round']) for row in finals):.0f}")
-        waiting = [source[name] for source, _ in jobs for name in ("waiting_fast", "waiting_slow")]
-        cells.append(f"{100 * fmean(waiting):.0f}")
-    assert f"| {' | '.join(cells)} |" in page
-
-
-def test_the_figure_of_the_study_with_queues_has_the_means_over_the_seeds() -> None:
-    script = runpy.run_path(str(CURVES / "draw_queues.py"))
-    panels = script["draw_study"](script["read_finished_jobs"]()).axes
-    for jobs in filter(None, map(read_study, STUDY_ARMS)):
-        # Only the evaluation at the time limit may be missing.
-        points = list(zip(*(rows[:-1] for _, rows in jobs), strict=False))
-        assert len(points) in (60, 61)
-        for index, rows in enumerate(points):
-            assert {float(row["time_s"]) for row in rows} == {2.5 * index}
-        accuracies = [100 * fmean(float(row["node_avg"]) for row in rows) for rows in points]
-        for axes, column, unit in zip(panels, ("time_s", "total_bytes"), (1, 1e6), strict=True):
-            (line,) = (line for line in axes.lines if list(line.get_ydata()) == pytest.approx(accuracies))
-            means = [fmean(float(row[column]) for row in rows) / unit for rows in points]
-            assert list(line.get_xdata()) == pytest.approx(means)
-
-
-def test_the_errors_of_the_study_against_ns3_are_those_on_the_page() -> None:
-    page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
-    rows = {(row["arm"], row["figure"]): row for row in read_rows(CURVES / "ns3-five-algorithms-queues.csv")}
-    errors = {key: 100 * abs(float(row["queues"]) / float(row["ns3"]) - 1) for key, row in rows.items()}
-    means = [error for (_, figure), error in errors.items() if figure in ("deliveries", "age_s", "round_s")]
-    assert len(means) == 2 * 5
-    assert f"within {max(means):.0f} % of [ns-3]" in page
-    assert f"{errors.pop(('DivShare', 'age_at_slow_s')):.0f} % less time" in page
-    assert all(error <= 15 for (_, figure), error in errors.items() if figure != "cpu_s")
-    emulated, ns3 = (100 * float(rows["DivShare", "consensus_left"][name]) for name in ("queues", "ns3"))
-    assert f"{emulated:.1f} % of the distance between its models remains, and {ns3:.1f} % on ns-3" in page
 
 
 def test_gains_over_both_versions_of_swift_match_their_curves() -> None:
