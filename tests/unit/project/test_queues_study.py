@@ -102,3 +102,66 @@ def test_the_errors_of_the_study_against_ns3_are_those_on_the_page() -> None:
     assert all(error <= 15 for (_, figure), error in errors.items() if figure != "cpu_s")
     emulated, ns3 = (100 * float(rows["DivShare", "consensus_left"][name]) for name in ("queues", "ns3"))
     assert f"{emulated:.1f} % of the distance between its models remains, and {ns3:.1f} % on ns-3" in page
+
+
+def read_at_target(arm: str, column: str, accuracy: str = "node_avg") -> list[float]:
+    """Return each seed's ``column`` at the first evaluation whose ``accuracy`` is at least 60 %."""
+    firsts = [next(row for row in rows[:-1] if float(row[accuracy]) >= 0.6) for _, rows in read_study(arm)]
+    return [float(row[column]) for row in firsts]
+
+
+def read_final_percent(arm: str, column: str = "node_avg") -> list[float]:
+    return [100 * float(rows[-1][column]) for _, rows in read_study(arm)]
+
+
+def format_difference(first: list[float], second: list[float], digits: int) -> str:
+    """Return the mean of the differences between the three seeds' values, with its 95 % interval."""
+    differences = [a - b for a, b in zip(first, second, strict=True)]
+    assert len(differences) == 3
+    return f"{fmean(differences):.{digits}f} ± {4.3027 * sem(differences):.{digits}f}"
+
+
+def test_the_comparison_of_divshare_and_mosaic_matches_their_curves() -> None:
+    page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    mosaic_s = read_at_target("Mosaic", "time_s")
+    divshare_s = read_at_target("DivShare", "time_s")
+    assert f"Mosaic's time minus DivShare's is {format_difference(mosaic_s, divshare_s, 0)} s" in page
+    claims = (ROOT / "docs/results/divshare.md").read_text(encoding="utf-8")
+    assert f"DivShare needs {fmean(divshare_s):.0f} s, and AD-PSGD" in claims
+    gain = format_difference(read_final_percent("Mosaic"), read_final_percent("DivShare"), 1)
+    assert f"Mosaic ends {gain} points ahead" in page
+    divshare_bytes = fmean(read_at_target("DivShare", "total_bytes"))
+    mosaic_bytes = fmean(read_at_target("Mosaic", "total_bytes"))
+    for text in (page, readme):
+        assert f"DivShare sends {divshare_bytes / mosaic_bytes:.1f} times as much" in text
+    finals = sorted(fmean(read_final_percent(arm)) for arm in STUDY_ARMS)
+    assert f"end at least {int(finals[3] - finals[2])} points behind" in readme
+
+
+def test_the_explanation_of_the_differences_matches_the_curves() -> None:
+    page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
+    for arm in ("DivShare", "Mosaic"):
+        assert f"needs {fmean(read_at_target(arm, 'round')):.0f} rounds" in page
+    staleness = fmean(source["staleness"] for source, _ in read_study("DivShare"))
+    assert f"{staleness:.1f} rounds old" in page
+    el, mosaic = (fmean(read_final_percent(arm, "node_std")) for arm in ("EL", "Mosaic"))
+    assert f"{el:.1f} points, and Mosaic's by {mosaic:.1f}" in page
+    times = {arm: fmean(read_at_target(arm, "time_s", "avg_model")) for arm in STUDY_ARMS}
+    adpsgd = times.pop("AD-PSGD")
+    assert f"after {adpsgd:.0f} s, and the others need at least {min(times.values()):.0f} s" in page
+    idle = fmean(source["rounds_without_messages"] for source, _ in read_study("AD-PSGD"))
+    assert f"In {100 * idle:.0f} % of the rounds" in page
+
+
+def test_the_costs_of_the_study_are_the_measured_ones() -> None:
+    page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
+    hours = {arm: [source["cpu_s"] / 3600 for source, _ in read_study(arm)] for arm in STUDY_ARMS}
+    asynchronous = hours["DivShare"] + hours["AD-PSGD"] + hours["SWIFT"]
+    synchronous = hours["Mosaic"] + hours["EL"]
+    for jobs in (asynchronous, synchronous):
+        assert f"{min(jobs):.1f} to {max(jobs):.1f}" in page
+    total = 3 * sum(fmean(jobs) for jobs in hours.values())
+    recipe = (ROOT / "launch/experiments/five_algorithms_queues.toml").read_text(encoding="utf-8")
+    assert f"About {total:.0f} hours of CPU time for 15 jobs" in recipe
+    assert f"about {total:.0f} CPU hours" in page
