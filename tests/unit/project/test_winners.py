@@ -140,7 +140,7 @@ def test_a_file_like_the_released_winner_map_keeps_its_meaning(tmp_path):
         pytest.param(("movielens", (4, 10)), ("movielens-limited", (4, 10)), id="traffic"),
     ],
 )
-def test_the_winner_depends_on_what_the_readme_says(one, other):
+def test_the_winner_depends_on_the_setting(one, other):
     assert min(ARMS, key=read_times(*one).get) == "DivShare"
     assert min(ARMS, key=read_times(*other).get) == "AD-PSGD"
     assert is_faster(*one, "DivShare", "AD-PSGD")
