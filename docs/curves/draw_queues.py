@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from pathlib import Path
 
 import pandas as pd
@@ -14,13 +13,11 @@ from decentral.results.plots.style import GRAY, add_arm_legend, assign_styles, e
 
 FOLDER = Path(__file__).with_name("five-algorithms-queues")
 ARMS = ("DivShare", "Mosaic", "AD-PSGD", "SWIFT", "EL")
-SEEDS = 3
 TARGET_PERCENT = 60
 LOWEST_PERCENT = 30
 PANELS = {"time_s": "emulated time (s)", "megabytes": "sent per node (MB)"}
 TITLES = (
     "Arm",
-    "Finished seeds",
     "Time to 60 % (s)",
     "Sent until 60 % (MB per node)",
     "Final accuracy of the nodes (%)",
@@ -68,15 +65,13 @@ def draw_study(jobs: pd.DataFrame) -> Figure:
         axes.set_xlabel(label)
     panels[0].set_ylim(bottom=LOWEST_PERCENT)
     panels[0].set_ylabel("test accuracy of the nodes (%)")
-    add_arm_legend(figure, [styles[arm] for arm in ARMS if arm in set(jobs["arm"])])
+    add_arm_legend(figure, list(styles.values()))
     return figure
 
 
 def format_mean(values: pd.Series[float], digits: int) -> str:
-    """Return the mean over the seeds, with its 95 % confidence interval if there are enough seeds."""
+    """Return the mean over the seeds, with its 95 % confidence interval."""
     mean, half_width = t_interval(values.tolist())
-    if math.isnan(half_width):
-        return f"{mean:.{digits}f}"
     return f"{mean:.{digits}f} ± {half_width:.{digits}f}"
 
 
@@ -85,13 +80,10 @@ def list_cells(evaluations: pd.DataFrame) -> list[str]:
     finals = evaluations[evaluations["final"]]
     curves = evaluations[~evaluations["final"]]
     at_target = curves[curves["node_avg"].round(6) >= TARGET_PERCENT].drop_duplicates("seed")
-    cells = [f"{len(finals)} of {SEEDS}"]
-    if finals.empty:
-        return cells + [""] * (len(TITLES) - 2)
     if len(at_target) == len(finals):
-        cells += [format_mean(at_target["time_s"], 0), format_mean(at_target["megabytes"], 0)]
+        cells = [format_mean(at_target["time_s"], 0), format_mean(at_target["megabytes"], 0)]
     else:
-        cells += [f"Reached by {len(at_target)} of {len(finals)}", ""]
+        cells = [f"Reached by {len(at_target)} of {len(finals)} seeds", ""]
     cells += [format_mean(finals[name], 1) for name in ("node_avg", "avg_model")]
     return cells + [f"{finals[name].mean():.0f}" for name in ("round", "waiting")]
 

@@ -36,49 +36,48 @@ def test_the_study_with_queues_and_its_table_follow_the_tuning() -> None:
 
 
 def read_study(arm: str) -> list[tuple[dict, list[dict[str, str]]]]:
-    """Return the source and the evaluations of each finished job of ``arm`` in the study with queues."""
+    """Return the source and the evaluations of each of the three jobs of ``arm`` in the study with queues."""
     jobs = []
-    for index in sorted(CURVES.glob("five-algorithms-queues/*/sources.json")):
-        source = json.loads(index.read_text(encoding="utf-8")).get(arm)
-        if source and source["finished"]:
-            assert index.parent.name == f"seed-{source['seed']}"
-            assert f"five_algorithms_queues --arm {arm} --seeds {source['seed']} " in source["command"]
-            assert "--set" not in source["command"]
-            jobs.append((source, read_rows(index.parent / source["file"])))
+    for seed in (1, 2, 3):
+        index = CURVES / f"five-algorithms-queues/seed-{seed}/sources.json"
+        source = json.loads(index.read_text(encoding="utf-8"))[arm]
+        assert source["finished"]
+        assert source["seed"] == seed
+        assert f"five_algorithms_queues --arm {arm} --seeds {seed} " in source["command"]
+        assert "--set" not in source["command"]
+        jobs.append((source, read_rows(index.parent / source["file"])))
     return jobs
 
 
 def format_interval(rows: list[dict[str, str]], column: str, scale: float, digits: int) -> str:
     values = [scale * float(row[column]) for row in rows]
-    mean = f"{fmean(values):.{digits}f}"
-    return f"{mean} ± {4.3027 * sem(values):.{digits}f}" if len(values) == 3 else mean
+    return f"{fmean(values):.{digits}f} ± {4.3027 * sem(values):.{digits}f}"
 
 
 @pytest.mark.parametrize("arm", STUDY_ARMS)
 def test_the_table_of_the_study_with_queues_matches_its_curves(arm: str) -> None:
     page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
     jobs = read_study(arm)
-    cells = [arm, f"{len(jobs)} of 3"]
-    if jobs:
-        above = [[row for row in rows[:-1] if float(row["node_avg"]) >= 0.6] for _, rows in jobs]
-        firsts = [rows[0] for rows in above if rows]
-        if len(firsts) == len(jobs):
-            cells.append(format_interval(firsts, "time_s", 1, 0))
-            cells.append(format_interval(firsts, "total_bytes", 1e-6, 0))
-        else:
-            cells += [f"Reached by {len(firsts)} of {len(jobs)}", ""]
-        finals = [rows[-1] for _, rows in jobs]
-        cells += [format_interval(finals, name, 100, 1) for name in ("node_avg", "avg_model")]
-        cells.append(f"{fmean(float(row['round']) for row in finals):.0f}")
-        waiting = [source[name] for source, _ in jobs for name in ("waiting_fast", "waiting_slow")]
-        cells.append(f"{100 * fmean(waiting):.0f}")
+    cells = [arm]
+    above = [[row for row in rows[:-1] if float(row["node_avg"]) >= 0.6] for _, rows in jobs]
+    firsts = [rows[0] for rows in above if rows]
+    if len(firsts) == 3:
+        cells.append(format_interval(firsts, "time_s", 1, 0))
+        cells.append(format_interval(firsts, "total_bytes", 1e-6, 0))
+    else:
+        cells += [f"Reached by {len(firsts)} of 3 seeds", ""]
+    finals = [rows[-1] for _, rows in jobs]
+    cells += [format_interval(finals, name, 100, 1) for name in ("node_avg", "avg_model")]
+    cells.append(f"{fmean(float(row['round']) for row in finals):.0f}")
+    waiting = [source[name] for source, _ in jobs for name in ("waiting_fast", "waiting_slow")]
+    cells.append(f"{100 * fmean(waiting):.0f}")
     assert f"| {' | '.join(cells)} |" in page
 
 
 def test_the_figure_of_the_study_with_queues_has_the_means_over_the_seeds() -> None:
     script = runpy.run_path(str(CURVES / "draw_queues.py"))
     panels = script["draw_study"](script["read_finished_jobs"]()).axes
-    for jobs in filter(None, map(read_study, STUDY_ARMS)):
+    for jobs in map(read_study, STUDY_ARMS):
         # Only the evaluation at the time limit may be missing.
         points = list(zip(*(rows[:-1] for _, rows in jobs), strict=False))
         assert len(points) in (60, 61)
@@ -165,3 +164,7 @@ def test_the_costs_of_the_study_are_the_measured_ones() -> None:
     recipe = (ROOT / "launch/experiments/five_algorithms_queues.toml").read_text(encoding="utf-8")
     assert f"About {total:.0f} hours of CPU time for 15 jobs" in recipe
     assert f"about {total:.0f} CPU hours" in page
+    sizes = read_rows(CURVES / "five-algorithms-queues-resources.csv")
+    assert {row["arm"] for row in sizes} == set(STUDY_ARMS)
+    assert f"at most {max(int(row['memory_mb']) for row in sizes) / 1000:.1f} GB of memory" in page
+    assert f"checkpoint had {max(int(row['checkpoint_mb']) for row in sizes)} MB" in page
