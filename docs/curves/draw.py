@@ -14,8 +14,14 @@ from decentral.results.plots.style import GRAY, add_arm_legend, assign_styles, e
 OVER_ROUNDS = ("mosaic-fig8-non-iid", "mosaic-degree-2")
 """The experiments whose curves are drawn over rounds instead of over time."""
 PANELS = {"node_avg": "mean over the nodes", "avg_model": "averaged model"}
-TARGET_PERCENT = {"five-algorithms": 60, "five-algorithms-controls": 60}
+TARGET_PERCENT = {"five-algorithms": 60, "five-algorithms-controls": 60, "divshare-appendix-b": 60}
 FIGURE_ARMS = {
+    "divshare-appendix-b": {
+        "DivShare": ("divshare-appendix-b", "DivShare"),
+        "Mosaic, degree 2": ("divshare-appendix-b", "Mosaic K=16, degree 2"),
+        "AD-PSGD": ("divshare-appendix-b", "AD-PSGD"),
+        "SWIFT": ("divshare-appendix-b", "SWIFT"),
+    },
     "five-algorithms": {
         "DivShare": ("five-algorithms", "DivShare"),
         "SWIFT": ("five-algorithms", "SWIFT"),

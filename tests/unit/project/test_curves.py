@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import runpy
 from collections import defaultdict
-from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 
@@ -79,37 +78,6 @@ def test_every_stored_curve_is_drawn() -> None:
     for file in set(CURVES.glob("*/*.csv")) - set(CURVES.glob("winners/*")):
         stored = [100 * float(row["node_avg"]) for row in read_rows(file) if row["final"] == "False"]
         assert pytest.approx(stored) in drawn, file
-
-
-def format_time_range(rows: list[dict[str, str]], low: float, high: float) -> str:
-    """Return when the curve can have crossed a target between ``low`` and ``high``, as the manual says it."""
-    starts = [float(before["time_s"]) for before, row in pairwise(rows) if float(row["node_avg"]) >= low]
-    ends = [float(row["time_s"]) for row in rows if float(row["node_avg"]) >= high]
-    if not starts:
-        return "Not reached"
-    return f"{starts[0]:.0f} to {ends[0]:.0f} s" if ends else f"{starts[0]:.0f} s or more"
-
-
-@pytest.mark.parametrize("experiment", ["five-algorithms", "five-algorithms-controls"])
-def test_table_of_the_five_algorithms_matches_their_curves(experiment: str) -> None:
-    page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
-    folder = CURVES / experiment
-    for arm, source in json.loads((folder / "sources.json").read_text(encoding="utf-8")).items():
-        rows = read_rows(folder / source["file"])
-        ranges = [
-            f"{float(before['time_s']):.1f} to {float(row['time_s']):.1f} s"
-            for before, row in pairwise(rows)
-            if float(row["node_avg"]) >= 0.6
-        ]
-        last = rows[-1]
-        state = "Yes" if source["finished"] else f"No, only up to {float(last['time_s']):.1f} s"
-        cells = [arm, state, f"{float(last['round']):.0f}", ranges[0] if ranges else "Not reached"]
-        if source["finished"]:
-            cells += [f"{100 * float(last[name]):.1f}" for name in ("node_avg", "avg_model")]
-            # The page allows for the largest step from the 1,000 images of a curve to all test images.
-            assert abs(float(last["node_avg"]) - float(rows[-2]["node_avg"])) <= 0.014
-            cells.append(format_time_range(rows, 0.586, 0.614))
-        assert f"| {' | '.join(cells)} |" in page
 
 
 @pytest.mark.parametrize("experiment", ["mosaic-fig8-non-iid", "mosaic-degree-2"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import runpy
 from pathlib import Path
 from statistics import fmean
@@ -11,7 +10,7 @@ import pytest
 from scipy.stats import sem
 
 from decentral.launch.plan.study import load_study_file
-from tests.support.curves import CURVES, read_rows
+from tests.support.curves import CURVES, read_jobs, read_rows
 from tests.support.paths import ROOT
 
 STUDY_ARMS = ("DivShare", "Mosaic", "AD-PSGD", "SWIFT", "EL")
@@ -39,13 +38,12 @@ def read_study(arm: str) -> list[tuple[dict, list[dict[str, str]]]]:
     """Return the source and the evaluations of each of the three jobs of ``arm`` in the study with queues."""
     jobs = []
     for seed in (1, 2, 3):
-        index = CURVES / f"five-algorithms-queues/seed-{seed}/sources.json"
-        source = json.loads(index.read_text(encoding="utf-8"))[arm]
+        source, rows = read_jobs(f"five-algorithms-queues/seed-{seed}")[arm]
         assert source["finished"]
         assert source["seed"] == seed
         assert f"five_algorithms_queues --arm {arm} --seeds {seed} " in source["command"]
         assert "--set" not in source["command"]
-        jobs.append((source, read_rows(index.parent / source["file"])))
+        jobs.append((source, rows))
     return jobs
 
 
@@ -126,8 +124,6 @@ def test_the_comparison_of_divshare_and_mosaic_matches_their_curves() -> None:
     mosaic_s = read_at_target("Mosaic", "time_s")
     divshare_s = read_at_target("DivShare", "time_s")
     assert f"Mosaic's time minus DivShare's is {format_difference(mosaic_s, divshare_s, 0)} s" in page
-    claims = (ROOT / "docs/results/divshare.md").read_text(encoding="utf-8")
-    assert f"DivShare needs {fmean(divshare_s):.0f} s, and AD-PSGD" in claims
     gain = format_difference(read_final_percent("Mosaic"), read_final_percent("DivShare"), 1)
     assert f"Mosaic ends {gain} points ahead" in page
     divshare_bytes = fmean(read_at_target("DivShare", "total_bytes"))
@@ -136,6 +132,12 @@ def test_the_comparison_of_divshare_and_mosaic_matches_their_curves() -> None:
         assert f"DivShare sends {divshare_bytes / mosaic_bytes:.1f} times as much" in text
     finals = sorted(fmean(read_final_percent(arm)) for arm in STUDY_ARMS)
     assert f"end at least {int(finals[3] - finals[2])} points behind" in readme
+
+
+def test_the_gain_of_mosaic_over_el_matches_their_curves() -> None:
+    page = (ROOT / "docs/results/mosaic.md").read_text(encoding="utf-8")
+    gain = format_difference(read_final_percent("Mosaic"), read_final_percent("EL"), 1)
+    assert f"nodes gain {gain} points" in page
 
 
 def test_the_explanation_of_the_differences_matches_the_curves() -> None:

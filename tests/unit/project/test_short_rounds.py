@@ -1,0 +1,119 @@
+"""What the manual says about the runs with the DivShare paper's round time follows from their stored data."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from statistics import fmean
+
+import pytest
+from scipy.stats import sem
+
+from tests.support.curves import read_jobs
+from tests.support.paths import ROOT
+
+Rows = list[dict[str, str]]
+
+
+def read_page(name: str) -> str:
+    return (ROOT / "docs/results" / name).read_text(encoding="utf-8")
+
+
+def read_jobs_without_queues() -> dict[str, tuple[dict, Rows]]:
+    return read_jobs("five-algorithms") | read_jobs("five-algorithms-controls")
+
+
+def find_short_end(rows: Rows) -> dict[str, str]:
+    """Return the evaluation on 1,000 images at the time of 150 rounds."""
+    (row,) = (row for row in rows if row["time_s"] == "43.1203" and row["samples"] == "1000")
+    return row
+
+
+def format_accuracies(row: dict[str, str]) -> str:
+    return f"{100 * float(row['node_avg']):.1f} ({100 * float(row['avg_model']):.1f})"
+
+
+def format_time_range(rows: Rows, low: float, high: float) -> str:
+    """Return when the curve can have crossed a target between ``low`` and ``high``, as the manual says it."""
+    starts = [float(before["time_s"]) for before, row in pairwise(rows) if float(row["node_avg"]) >= low]
+    ends = [float(row["time_s"]) for row in rows if float(row["node_avg"]) >= high]
+    if not starts:
+        return "Not reached"
+    return f"{starts[0]:.0f} to {ends[0]:.0f} s" if ends else f"{starts[0]:.0f} s or more"
+
+
+def test_the_table_of_both_networks_matches_their_curves() -> None:
+    page = read_page("full-length.md")
+    with_queues = read_jobs("divshare-appendix-b")
+    without_queues = read_jobs_without_queues()
+    assert len(with_queues.keys() & without_queues.keys()) == 4
+    for arm, (source, rows) in without_queues.items():
+        cells = [arm, "Not run", format_accuracies(find_short_end(rows)), "Unfinished", "Unfinished"]
+        if arm in with_queues:
+            cells[1] = format_accuracies(find_short_end(with_queues[arm][1]))
+        if source["finished"]:
+            # The page allows for the largest step from the 1,000 images of a curve to all test images.
+            assert abs(float(rows[-1]["node_avg"]) - float(rows[-2]["node_avg"])) <= 0.014
+            cells[3:] = [format_accuracies(rows[-1]), format_time_range(rows, 0.586, 0.614)]
+        assert f"| {' | '.join(cells)} |" in page
+
+
+def test_the_effect_of_the_network_matches_the_curves() -> None:
+    page = read_page("full-length.md")
+    with_queues = read_jobs("divshare-appendix-b")
+    without_queues = read_jobs_without_queues()
+    losses = {}
+    for arm, (_, rows) in with_queues.items():
+        before = float(find_short_end(without_queues[arm][1])["node_avg"])
+        after = float(find_short_end(rows)["node_avg"])
+        losses[arm] = 100 * (before - after)
+    assert abs(losses.pop("Mosaic K=16, degree 2")) < 0.05
+    for arm, loss in losses.items():
+        assert f"{arm} {loss:.1f}" in page
+    assert f"are {with_queues['DivShare'][0]['staleness']:.1f} rounds old" in page
+
+
+def find_time(rows: Rows, accuracy: float) -> float:
+    return next(float(row["time_s"]) for row in rows[:-1] if float(row["node_avg"]) >= accuracy)
+
+
+def measure_lead(experiment: str) -> list[float]:
+    """Return DivShare's gains over both baselines in percent, and its two speedups over AD-PSGD."""
+    jobs = read_jobs(experiment)
+    divshare, adpsgd, swift = (jobs[arm][1] for arm in ("DivShare", "AD-PSGD", "SWIFT"))
+    final = float(divshare[-1]["node_avg"])
+    gains = [100 * (final / float(rows[-1]["node_avg"]) - 1) for rows in (adpsgd, swift)]
+    best = max(float(row["node_avg"]) for row in adpsgd[:-1])
+    return gains + [find_time(adpsgd, target) / find_time(divshare, target) for target in (0.45, best)]
+
+
+def format_mean(values: tuple[float, ...]) -> str:
+    if len(values) == 1:
+        return f"{values[0]:.1f}"
+    return f"{fmean(values):.1f} ± {4.3027 * sem(values):.1f}"
+
+
+SETTINGS = {
+    "With queues, 150 rounds of 0.2875 s, one seed": ["divshare-appendix-b"],
+    "With queues, 150 rounds of 1 s, three seeds": [f"five-algorithms-queues/seed-{n}" for n in (1, 2, 3)],
+    "Without queues, 350 rounds of 0.2875 s, one seed": ["five-algorithms"],
+}
+
+
+@pytest.mark.parametrize("setting", SETTINGS)
+def test_the_lead_of_divshare_matches_the_curves(setting: str) -> None:
+    columns = zip(*map(measure_lead, SETTINGS[setting]), strict=True)
+    assert f"| {setting} | {' | '.join(map(format_mean, columns))} |" in read_page("divshare.md")
+
+
+def test_the_table_of_claims_has_the_results_with_queues() -> None:
+    page = read_page("divshare.md")
+    over_adpsgd, over_swift, *speedups = measure_lead("divshare-appendix-b")
+    assert f"{over_adpsgd:.0f} % over AD-PSGD and {over_swift:.0f} % over SWIFT" in page
+    assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in page
+
+
+def test_the_cost_of_appendix_b_is_the_measured_one() -> None:
+    recipe = (ROOT / "launch/experiments/divshare/appendix_b.toml").read_text(encoding="utf-8")
+    hours = sum(source["cpu_s"] for source, _ in read_jobs("divshare-appendix-b").values()) / 3600
+    assert f"About {hours * 350 / 150:.0f} hours of CPU time for 4 jobs" in recipe
+    assert f"{hours:.1f} hours" in recipe
