@@ -22,7 +22,7 @@ def read_jobs_without_queues() -> dict[str, tuple[dict, Rows]]:
     return read_jobs("five-algorithms") | read_jobs("five-algorithms-controls")
 
 
-def find_short_end(rows: Rows) -> dict[str, str]:
+def find_evaluation_after_43_s(rows: Rows) -> dict[str, str]:
     """Return the evaluation on 1,000 images at the time of 150 rounds."""
     (row,) = (row for row in rows if row["time_s"] == "43.1203" and row["samples"] == "1000")
     return row
@@ -47,9 +47,15 @@ def test_the_table_of_both_networks_matches_their_curves() -> None:
     without_queues = read_jobs_without_queues()
     assert len(with_queues.keys() & without_queues.keys()) == 4
     for arm, (source, rows) in without_queues.items():
-        cells = [arm, "Not run", format_accuracies(find_short_end(rows)), "Unfinished", "Unfinished"]
+        cells = [
+            arm,
+            "Not run",
+            format_accuracies(find_evaluation_after_43_s(rows)),
+            "Unfinished",
+            "Unfinished",
+        ]
         if arm in with_queues:
-            cells[1] = format_accuracies(find_short_end(with_queues[arm][1]))
+            cells[1] = format_accuracies(find_evaluation_after_43_s(with_queues[arm][1]))
         if source["finished"]:
             # The page allows for the largest step from the 1,000 images of a curve to all test images.
             assert abs(float(rows[-1]["node_avg"]) - float(rows[-2]["node_avg"])) <= 0.014
@@ -63,8 +69,8 @@ def test_the_effect_of_the_network_matches_the_curves() -> None:
     without_queues = read_jobs_without_queues()
     losses = {}
     for arm, (_, rows) in with_queues.items():
-        before = float(find_short_end(without_queues[arm][1])["node_avg"])
-        after = float(find_short_end(rows)["node_avg"])
+        before = float(find_evaluation_after_43_s(without_queues[arm][1])["node_avg"])
+        after = float(find_evaluation_after_43_s(rows)["node_avg"])
         losses[arm] = 100 * (before - after)
     assert abs(losses.pop("Mosaic K=16, degree 2")) < 0.05
     for arm, loss in losses.items():
