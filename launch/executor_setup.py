@@ -27,12 +27,16 @@ from decentral.launch.hosts.requirements import (
     count_split_jobs,
 )
 from decentral.launch.hosts.spread import find_eligible_hosts
-from decentral.launch.plan.host_rounding import find_needed_placements, find_stored_spread, plan_safe_turns
-from decentral.launch.plan.host_speeds import add_speeds, describe_slow_hosts
-from decentral.launch.plan.idle_cores import suggest_threads
-from decentral.launch.plan.memory_plan import warn_about_memory
+from decentral.launch.plan.advice.idle_cores import suggest_threads
+from decentral.launch.plan.placement.host_rounding import (
+    find_needed_placements,
+    find_stored_spread,
+    plan_safe_turns,
+)
+from decentral.launch.plan.placement.host_speeds import add_speeds, describe_slow_hosts
+from decentral.launch.plan.placement.memory_plan import warn_about_memory
+from decentral.launch.plan.placement.spread_choice import choose_spread
 from decentral.launch.plan.plan import check_hosts
-from decentral.launch.plan.spread_choice import choose_spread
 from decentral.launch.process.lifecycle import gc_disabled, release_free_memory
 from decentral.launch.process.signals import Interruption
 from decentral.launch.process.slow_steps import announce_if_slow

@@ -26,8 +26,8 @@ from decentral.launch.executors.executor import Executor
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.hosts.requirements import check_writable, estimate_checkpoint_space, estimate_disk_bytes
-from decentral.launch.plan.durations import estimate_rounds
-from decentral.launch.plan.sample_notes import describe_unseeded_data
+from decentral.launch.plan.advice.sample_notes import describe_unseeded_data
+from decentral.launch.plan.estimates.durations import estimate_rounds
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.job_length import JobLength

@@ -26,7 +26,7 @@ from decentral.launch.executor_setup import (
 )
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.jobs import check_same_data, prepare_resume, restart_damaged
-from decentral.launch.plan.data_checks import check_with_data
+from decentral.launch.plan.checks.data_checks import check_with_data
 from decentral.launch.plan.engine_choice import (
     checkpoint_mismatch,
     choose_engines,
@@ -34,7 +34,7 @@ from decentral.launch.plan.engine_choice import (
     uncompiled_arms,
 )
 from decentral.launch.plan.executor_choice import adapt_executor, choose_executor
-from decentral.launch.plan.memory_plan import measure_footprints
+from decentral.launch.plan.placement.memory_plan import measure_footprints
 from decentral.launch.plan.study import Study, build_study
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.watch import RunStatus, list_runs, read_status

@@ -287,7 +287,7 @@ def seed_global_generators() -> None:
 def reload_tasks_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Check for unseeded data without a new process, which would take seconds for every custom task."""
     from decentral.launch.experiment import registry
-    from decentral.launch.plan import sample_notes
+    from decentral.launch.plan.advice import sample_notes
     from decentral.launch.trainers.fingerprint import fingerprint_data
 
     monkeypatch.setattr(

@@ -52,20 +52,22 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     from decentral.installed import RUNS
     from decentral.launch.experiment.sweep import tuned_scenario_notes
     from decentral.launch.hosts.limits import limit_facts, parse_memory
-    from decentral.launch.plan.data_checks import check_with_data
+    from decentral.launch.plan.advice.fairness import describe_unequal_jobs
+    from decentral.launch.plan.advice.idle_cores import suggest_threads
+    from decentral.launch.plan.advice.notes import collect_notes, estimate_tcp_effect, target_note
+    from decentral.launch.plan.checks.data_checks import check_with_data
+    from decentral.launch.plan.checks.mixing_matrices import describe_spectral_gaps
+    from decentral.launch.plan.checks.privacy_checks import describe_privacy
     from decentral.launch.plan.engine_choice import choose_engines, describe_engines, fallback_notes
     from decentral.launch.plan.executor_choice import choose_executor, describe_default_executor
-    from decentral.launch.plan.fairness import describe_unequal_jobs
-    from decentral.launch.plan.idle_cores import suggest_threads
-    from decentral.launch.plan.memory_plan import (
+    from decentral.launch.plan.placement.memory_plan import (
         describe_gpu_memory,
         describe_memory,
         measure_footprints,
         note_unknown_activations,
         warn_about_memory,
     )
-    from decentral.launch.plan.mixing_matrices import describe_spectral_gaps
-    from decentral.launch.plan.notes import collect_notes, estimate_tcp_effect, target_note
+    from decentral.launch.plan.placement.spread_choice import LocalMeasurements, choose_spread
     from decentral.launch.plan.plan import (
         PLAN_HEADER,
         PLAN_LEGEND,
@@ -75,8 +77,6 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         merge_rows,
         representative_jobs,
     )
-    from decentral.launch.plan.privacy_checks import describe_privacy
-    from decentral.launch.plan.spread_choice import LocalMeasurements, choose_spread
     from decentral.results.reading.scenarios import describe_unequal_grids
 
     executor = choose_executor(params["executor"], hosts)
@@ -194,8 +194,13 @@ def _show_hosts(
 
 def show_prediction(study: Study, rounds: int | None, *, every_seed: bool) -> None:
     """Emulate the experiment's network without training, and print the predicted times and traffic."""
+    from decentral.launch.plan.estimates.predict import (
+        DEFAULT_ROUNDS,
+        predict,
+        prediction_notes,
+        prediction_tables,
+    )
     from decentral.launch.plan.plan import representative_jobs
-    from decentral.launch.plan.predict import DEFAULT_ROUNDS, predict, prediction_notes, prediction_tables
     from decentral.launch.progress.display import make_display
     from decentral.results.reading.scenarios import group_arms
 
@@ -327,9 +332,9 @@ def _examine_hosts(
     from decentral.launch.hosts.deploy import describe_missing_files
     from decentral.launch.hosts.software import collect_software
     from decentral.launch.plan.engine_choice import choose_engines
-    from decentral.launch.plan.memory_plan import measure_footprints
+    from decentral.launch.plan.placement.memory_plan import measure_footprints
+    from decentral.launch.plan.placement.spread_choice import LocalMeasurements, choose_spread
     from decentral.launch.plan.plan import check_hosts
-    from decentral.launch.plan.spread_choice import LocalMeasurements, choose_spread
     from decentral.launch.user_code.user_modules import find_user_modules, named_modules
 
     hosts, name = chosen or LOCALHOST, study.experiment.name

@@ -1,6 +1,6 @@
 """Propose whether each job runs entirely on one host, or has its nodes split over all hosts.
 
-``launch/plan/spread_choice.py`` checks a proposed split with measurements.
+``launch/plan/placement/spread_choice.py`` checks a proposed split with measurements.
 """
 
 from __future__ import annotations

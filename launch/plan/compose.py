@@ -33,10 +33,12 @@ from decentral.launch.experiment.robust_rules import (
 from decentral.launch.experiment.run import JobSpec, TrainingSpec, WorldSpec
 from decentral.launch.experiment.schema import POISONING_ATTACKS, Arm, Component
 from decentral.launch.experiment.traffic import has_irregular_traffic
-from decentral.launch.plan.aggregation_checks import find_optimizer_state_problems
+from decentral.launch.plan.checks.aggregation_checks import find_optimizer_state_problems
+from decentral.launch.plan.checks.per_node import find_per_node_problems
+from decentral.launch.plan.checks.privacy_checks import find_privacy_problems
+from decentral.launch.plan.checks.size_checks import check_graphs, check_nodes
+from decentral.launch.plan.estimates.traffic import estimate_matched_traffic
 from decentral.launch.plan.isolation import run_isolated
-from decentral.launch.plan.per_node import find_per_node_problems
-from decentral.launch.plan.privacy_checks import find_privacy_problems
 from decentral.launch.plan.problems import collect_problems
 from decentral.launch.plan.servers import (
     drop_unused_settings,
@@ -47,8 +49,6 @@ from decentral.launch.plan.servers import (
     list_unsent_tensors,
     read_fedavg_settings,
 )
-from decentral.launch.plan.size_checks import check_graphs, check_nodes
-from decentral.launch.plan.traffic import estimate_matched_traffic
 from decentral.launch.trainers.label_counts import load_label_counts
 from decentral.launch.trainers.sample_selection import partition_samples
 from decentral.membership import counts_all_nodes

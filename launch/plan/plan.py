@@ -26,9 +26,9 @@ from decentral.launch.hosts.requirements import (
     format_bytes,
 )
 from decentral.launch.hosts.spread import Spread, find_eligible_hosts
+from decentral.launch.plan.estimates.traffic import estimate_outgoing_bytes, estimate_traffic
 from decentral.launch.plan.problems import check_arms
 from decentral.launch.plan.study import Study
-from decentral.launch.plan.traffic import estimate_outgoing_bytes, estimate_traffic
 from decentral.launch.run_folder.input_files import check_input_sizes
 from decentral.network import presets
 from decentral.network.formats import position_paths

@@ -13,8 +13,8 @@ from decentral import NS_PER_S
 from decentral.errors import ConfigError, format_problem, format_toml_value
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.plan.compose import SharedCache, compose_job
+from decentral.launch.plan.estimates.traffic import estimate_matched_traffic
 from decentral.launch.plan.servers import has_server, is_centralized
-from decentral.launch.plan.traffic import estimate_matched_traffic
 
 _ADVICE = "set compute.recipients for all arms, or use a number of seconds"
 

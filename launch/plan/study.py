@@ -25,11 +25,13 @@ from decentral.launch.experiment.sweep import (
 )
 from decentral.launch.experiment.traffic import SAMPLED_NODES
 from decentral.launch.experiment.written_values import describe_replaced_grids
+from decentral.launch.plan.checks.early_stop import find_stop_problems, with_stop_target, without_stopping
+from decentral.launch.plan.checks.mixing_matrices import check_matrices
+from decentral.launch.plan.checks.part_checks import extract_components, find_component_problems
+from decentral.launch.plan.checks.size_checks import check_duration, check_messages, check_model
 from decentral.launch.plan.compose import SharedCache, compose_job
-from decentral.launch.plan.early_stop import find_stop_problems, with_stop_target, without_stopping
+from decentral.launch.plan.estimates.traffic import SAMPLED_FRAGMENTS, estimate_traffic
 from decentral.launch.plan.isolation import run_isolated
-from decentral.launch.plan.mixing_matrices import check_matrices
-from decentral.launch.plan.part_checks import extract_components, find_component_problems
 from decentral.launch.plan.problems import (
     check_arms,
     collect_problems,
@@ -37,8 +39,6 @@ from decentral.launch.plan.problems import (
     translate_user_errors,
 )
 from decentral.launch.plan.shared_compute import share_compute_times
-from decentral.launch.plan.size_checks import check_duration, check_messages, check_model
-from decentral.launch.plan.traffic import SAMPLED_FRAGMENTS, estimate_traffic
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.run_folder.input_files import read_input_files
 from decentral.launch.user_code.user_modules import make_importable

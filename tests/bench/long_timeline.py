@@ -16,7 +16,7 @@ from pathlib import Path
 
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.dry_run import emulate_job
+from decentral.launch.plan.estimates.dry_run import emulate_job
 from decentral.launch.process.signals import Interruption
 from tests.bench.workload import Stopwatch
 

@@ -105,7 +105,7 @@ def measure(case: Case) -> Measurement:
 
     try:
         from decentral.launch.plan.compose import compose_job
-        from decentral.launch.plan.dry_run import emulate_job
+        from decentral.launch.plan.estimates.dry_run import emulate_job
         from decentral.launch.process.signals import Interruption
     except ImportError:  # the names at commit 4cd385f7
         from decentral.launch.plan.compose import compose as compose_job

@@ -31,9 +31,9 @@ from decentral import NS_PER_S
 from decentral.errors import ConfigError, DataError
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.experiment.document import built_in_experiments
-from decentral.launch.plan.durations import estimate_round_s, estimate_rounds
+from decentral.launch.plan.estimates.durations import estimate_round_s, estimate_rounds
+from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.launch.plan.study import load_study_file
-from decentral.launch.plan.traffic import estimate_traffic
 from decentral.launch.progress.display import Progress
 from decentral.launch.trainers.local import load_learning
 from decentral.launch.trainers.sample_selection import select_evaluation_samples

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.dry_run import emulate_job
+from decentral.launch.plan.estimates.dry_run import emulate_job
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress
 from tests.bench.network_speed import Case, build_arm, parse_case

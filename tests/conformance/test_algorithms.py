@@ -20,9 +20,9 @@ from decentral.errors import ConfigError
 from decentral.launch.experiment.registry import init_fields, resolve
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.predict import predict
+from decentral.launch.plan.estimates.predict import predict
+from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.launch.plan.study import build_study, without_training
-from decentral.launch.plan.traffic import estimate_traffic
 from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.mixing import average

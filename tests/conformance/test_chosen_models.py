@@ -9,9 +9,9 @@ from torch.nn.functional import cross_entropy
 
 import decentral
 from decentral.errors import RunFailed
-from decentral.launch.plan.algorithm_trial import try_algorithm
+from decentral.launch.plan.advice.predict_with_notes import describe_predictions
+from decentral.launch.plan.checks.algorithm_trial import try_algorithm
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.prediction_notes import describe_predictions
 from decentral.node.tensors import fill_tensors
 from decentral.training import frozen_guard
 from decentral.training.flat_model import FlatModel

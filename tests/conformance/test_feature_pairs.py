@@ -4,7 +4,7 @@ from itertools import combinations
 
 import pytest
 
-from decentral.launch.plan.data_checks import check_with_data
+from decentral.launch.plan.checks.data_checks import check_with_data
 from decentral.launch.plan.study import load_study_file
 from tests.support import feature_parts
 from tests.support.harness import run

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.launch.plan.algorithm_trial import try_algorithm
+from decentral.launch.plan.checks.algorithm_trial import try_algorithm
 from decentral.launch.plan.compose import compose_job
 from tests.support.harness import arm, run
 

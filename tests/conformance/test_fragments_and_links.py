@@ -13,8 +13,8 @@ import decentral
 from decentral.errors import ConfigError
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.hosts.remote import LocalStarter
-from decentral.launch.plan.data_checks import check_with_data
-from decentral.launch.plan.notes import collect_notes
+from decentral.launch.plan.advice.notes import collect_notes
+from decentral.launch.plan.checks.data_checks import check_with_data
 from decentral.launch.plan.study import build_study
 from decentral.mixing import Fragmenter, adopt, average, make_aggregating_mixer
 from decentral.nodes.fedavg import FedAvg

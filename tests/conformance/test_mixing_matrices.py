@@ -11,10 +11,14 @@ import pytest
 from decentral import FloatArray
 from decentral.errors import ConfigError
 from decentral.launch.experiment.schema import Arm
+from decentral.launch.plan.advice.equivalent_arms import equivalent_arm_notes
+from decentral.launch.plan.checks.data_checks import find_training_calls
+from decentral.launch.plan.checks.mixing_matrices import (
+    check_matrices,
+    describe_spectral_gaps,
+    describe_weights,
+)
 from decentral.launch.plan.compose import SharedCache, compose_job
-from decentral.launch.plan.data_checks import find_training_calls
-from decentral.launch.plan.equivalent_arms import equivalent_arm_notes
-from decentral.launch.plan.mixing_matrices import check_matrices, describe_spectral_gaps, describe_weights
 from decentral.mixing import Part, is_elementwise, mix_in_blocks, weighted_per_fragment
 from decentral.node import Node
 from decentral.topology.weights import Weights

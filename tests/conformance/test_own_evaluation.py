@@ -9,7 +9,7 @@ import torch
 from torch.nn.functional import cross_entropy, mse_loss
 
 import decentral
-from decentral.launch.plan.algorithm_trial import try_algorithm
+from decentral.launch.plan.checks.algorithm_trial import try_algorithm
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.trainers.local import load_learning
 from decentral.tasks.images import Digits

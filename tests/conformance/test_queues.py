@@ -12,7 +12,7 @@ import pytest
 from decentral.errors import ConfigError
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.hosts.remote import LocalStarter
-from decentral.launch.plan.network_model import describe_network_model
+from decentral.launch.plan.advice.network_notes import describe_network_model
 from decentral.launch.plan.study import load_study_file
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.trainers import sample_time

@@ -23,7 +23,7 @@ from decentral.launch.executors.inline import InlineExecutor
 from decentral.launch.experiment.reference import component_docs, table_docs
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import COMPONENT_KEYS, Arm
-from decentral.launch.plan.idle_settings import describe_idle_settings
+from decentral.launch.plan.advice.idle_settings import describe_idle_settings
 from decentral.launch.process.signals import Interruption
 from decentral.launch.run_folder import checkpoints
 from decentral.launch.run_folder.checkpoint_schedule import CheckpointSchedule

@@ -11,7 +11,7 @@ from torch.nn.utils import parameters_to_vector
 from decentral.errors import ConfigError
 from decentral.launch.experiment.robust_rules import RobustRule, check_adaptive_attack, check_model_counts
 from decentral.launch.experiment.schema import Component
-from decentral.launch.plan import algorithm_trial
+from decentral.launch.plan.checks import algorithm_trial
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.trainers.local import load_learning
 from tests.support import torch_style

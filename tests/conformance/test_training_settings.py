@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from decentral.errors import ConfigError
-from decentral.launch.plan.aggregation_checks import describe_bypassed_rule
+from decentral.launch.plan.checks.aggregation_checks import describe_bypassed_rule
 from decentral.launch.plan.compose import compose_job
 from tests.support.builtin_algorithms import NOISE, each_algorithm
 from tests.support.easy_tasks import INPUTS

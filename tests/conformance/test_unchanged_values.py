@@ -13,7 +13,7 @@ from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.remote import LocalStarter
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.dry_run import emulate_trial, make_trial_job
+from decentral.launch.plan.estimates.dry_run import emulate_trial, make_trial_job
 from decentral.tasks.synthetic import LoadedQuadratic, QuadraticLearner
 from tests.support.fleets import make_loopback_hosts
 from tests.support.harness import Result, arm, make_algorithm_arm, run

@@ -4,9 +4,9 @@ import pytest
 
 import decentral
 from decentral.errors import ConfigError
-from decentral.launch.plan.algorithm_trial import try_algorithm
+from decentral.launch.plan.advice.notes import study_notes
+from decentral.launch.plan.checks.algorithm_trial import try_algorithm
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.notes import study_notes
 from decentral.launch.plan.study import load_study_file
 from tests.support import image_models, unusual_models
 from tests.support.harness import arm, run, run_for_outcome

@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 
 from decentral.errors import ConfigError
 from decentral.launch.experiment.schema import Component
-from decentral.launch.plan.algorithm_trial import try_algorithm
+from decentral.launch.plan.checks.algorithm_trial import try_algorithm
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.trainers.local import load_learning
 from tests.support import function_algorithms

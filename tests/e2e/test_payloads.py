@@ -14,7 +14,7 @@ from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.hosts.remote import LocalStarter
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.dry_run import emulate_trial, make_trial_job
+from decentral.launch.plan.estimates.dry_run import emulate_trial, make_trial_job
 from decentral.mixing import pair_average
 from decentral.node import Node
 from decentral.node.all_reduce import mean_of_all

@@ -18,8 +18,8 @@ from decentral.launch.experiment.document import read_experiment
 from decentral.launch.experiment.registry import init_fields, requires_argument, resolve
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.experiment.sweep import expand_draft
+from decentral.launch.plan.advice.notes import collect_notes
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.notes import collect_notes
 from decentral.launch.plan.study import Study
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.dry_run import emulate_trial, make_trial_job
+from decentral.launch.plan.estimates.dry_run import emulate_trial, make_trial_job
 from decentral.launch.trainers.local import load_learning
 from decentral.node import Node
 from tests.support.gradient_algorithms import Scripted, average_with_all, make_arm

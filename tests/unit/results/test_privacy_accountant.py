@@ -17,12 +17,12 @@ from decentral.errors import ConfigError
 from decentral.launch.cli import app
 from decentral.launch.experiment.registry import built_in_components
 from decentral.launch.experiment.schema import Arm
-from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.privacy_checks import (
+from decentral.launch.plan.checks.privacy_checks import (
     describe_privacy,
     max_training_rounds,
     max_updates_per_round,
 )
+from decentral.launch.plan.compose import compose_job
 from decentral.results.analysis.privacy_accountant import describe_guarantees, epsilon
 from decentral.results.reading.read import read_run
 from decentral.results.reporting.headline import summarize_for_terminal

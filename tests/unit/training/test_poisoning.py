@@ -15,8 +15,8 @@ import torch
 
 from decentral.errors import ConfigError
 from decentral.launch.experiment.schema import Arm
+from decentral.launch.plan.checks.data_checks import check_with_data
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.data_checks import check_with_data
 from decentral.launch.plan.study import build_study
 from decentral.launch.trainers.local import load_learning
 from decentral.launch.trainers.poisoning import try_poisoning

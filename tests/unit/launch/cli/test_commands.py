@@ -22,8 +22,8 @@ from decentral.launch.experiment.schema import COMPONENT_KEYS, Kind
 from decentral.launch.experiment.traffic import RoundTraffic
 from decentral.launch.hosts.requirements import format_bytes
 from decentral.launch.plan import plan
+from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.launch.plan.study import load_study_file
-from decentral.launch.plan.traffic import estimate_traffic
 from tests.support.paths import ROOT
 
 HEAVY_MODULES = ("torch", "matplotlib", "pandas", "zmq", "scipy", "sklearn")

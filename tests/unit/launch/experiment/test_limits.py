@@ -13,7 +13,7 @@ from decentral.launch import cli
 from decentral.launch.cli import plan_commands
 from decentral.launch.experiment.document import read_experiment
 from decentral.launch.experiment.sweep import expand_draft
-from decentral.launch.plan.size_checks import check_nodes
+from decentral.launch.plan.checks.size_checks import check_nodes
 from decentral.launch.plan.study import load_study_file
 
 SOURCE = """\

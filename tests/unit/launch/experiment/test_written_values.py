@@ -11,7 +11,7 @@ import pytest
 from decentral.errors import ConfigError
 from decentral.launch.experiment.document import built_in_experiments, merge_tables, read_experiment
 from decentral.launch.experiment.sweep import expand_draft
-from decentral.launch.plan.notes import collect_notes
+from decentral.launch.plan.advice.notes import collect_notes
 from decentral.launch.plan.study import load_study_file
 from decentral.results.reading.scenarios import group_arms
 from decentral.toml_text import format_entries, format_toml

@@ -16,7 +16,7 @@ from decentral.launch.hosts.limits import limit_facts, parse_memory
 from decentral.launch.hosts.placement import place_by_facts
 from decentral.launch.hosts.requirements import count_split_jobs
 from decentral.launch.hosts.spread import find_eligible_hosts
-from decentral.launch.plan.memory_plan import measure_footprints
+from decentral.launch.plan.placement.memory_plan import measure_footprints
 from decentral.launch.run_options import RunOptions
 from tests.support.fake_jobs import make_job
 

@@ -11,8 +11,8 @@ from decentral.errors import ConfigError
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.plan import compose as module
 from decentral.launch.plan.compose import SharedCache, compose_job
+from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.launch.plan.study import build_study
-from decentral.launch.plan.traffic import estimate_traffic
 from decentral.launch.trainers.sample_selection import (
     partition_samples,
     select_evaluation_samples,

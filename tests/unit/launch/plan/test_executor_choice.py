@@ -10,7 +10,8 @@ from typer.testing import CliRunner
 from decentral.errors import ConfigError
 from decentral.launch.cli import app
 from decentral.launch.hosts.hosts import Host, Hosts
-from decentral.launch.plan import data_checks, executor_choice
+from decentral.launch.plan import executor_choice
+from decentral.launch.plan.checks import data_checks
 from decentral.launch.plan.executor_choice import adapt_executor, choose_executor, find_hosts
 
 HOSTS = Hosts(hosts=(Host(name="gpu1"),), source="a test")

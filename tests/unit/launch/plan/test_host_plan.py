@@ -26,9 +26,9 @@ from decentral.launch.hosts.requirements import (
 )
 from decentral.launch.hosts.spread import find_eligible_hosts
 from decentral.launch.plan.compose import compose_job
+from decentral.launch.plan.estimates.traffic import estimate_outgoing_bytes
 from decentral.launch.plan.plan import check_hosts, host_notes, host_tables
 from decentral.launch.plan.study import load_study_file
-from decentral.launch.plan.traffic import estimate_outgoing_bytes
 from tests.support.harness import arm, run
 
 TINY = """

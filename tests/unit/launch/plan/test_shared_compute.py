@@ -8,7 +8,7 @@ import pytest
 
 from decentral.errors import ConfigError
 from decentral.launch.experiment.sweep import tuned_scenario_notes
-from decentral.launch.plan.fairness import describe_unequal_jobs
+from decentral.launch.plan.advice.fairness import describe_unequal_jobs
 from decentral.launch.plan.study import Study, build_study
 from decentral.results.reading.scenarios import is_scenario
 from tests.support.harness import write_and_load_experiment

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.durations import estimate_rounds
+from decentral.launch.plan.estimates.durations import estimate_rounds
 from decentral.launch.progress.display import Progress
 from decentral.launch.progress.job_length import JobLength
 from tests.support.harness import make_algorithm_arm, run

@@ -13,8 +13,8 @@ import torch
 
 from decentral import task
 from decentral.errors import ConfigError
+from decentral.launch.plan.checks.per_node import local_test_set_notes
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.per_node import local_test_set_notes
 from decentral.launch.trainers.local_test_sets import LabelPool
 from decentral.launch.trainers.sample_selection import (
     partition_samples,

@@ -12,7 +12,7 @@ from decentral import INFINITE_NS, NS_PER_S, AnyArray, IntArray
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.traffic import has_irregular_traffic
-from decentral.launch.plan.traffic import estimate_traffic
+from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.messages import MessageInfo
 from decentral.network.links import Links
 from decentral.network.model import without_repeats

@@ -18,7 +18,7 @@ from decentral.breakpoints import count_breakpoints, run_trial
 from decentral.errors import RunFailed, format_problem, join_with_and
 from decentral.launch.experiment.algorithm_traits import read_traits
 from decentral.launch.experiment.run import JobSpec, WorldSpec
-from decentral.launch.plan.dry_run import Prediction, emulate_trial, make_trial_job
+from decentral.launch.plan.estimates.dry_run import Prediction, emulate_trial, make_trial_job
 from decentral.launch.plan.isolation import run_isolated
 from decentral.launch.plan.problems import format_user_error
 from decentral.launch.worker.trial_watch import TrialWatch

@@ -49,7 +49,7 @@ def _measure_traffic(job: JobSpec) -> RoundTraffic | None:
     The result is None if the emulation fails. The job itself reports the error later.
     """
     # Imported late, because it loads all the code that runs nodes, and most algorithms do not need it.
-    from decentral.launch.plan.dry_run import make_trial_job
+    from decentral.launch.plan.estimates.dry_run import make_trial_job
 
     if job.world not in _measured:
         _measured[job.world] = run_isolated(job.arm, partial(_emulate, make_trial_job(job, EMULATED_ROUNDS)))
@@ -57,7 +57,7 @@ def _measure_traffic(job: JobSpec) -> RoundTraffic | None:
 
 
 def _emulate(trial: JobSpec) -> RoundTraffic | None:
-    from decentral.launch.plan.dry_run import emulate_trial
+    from decentral.launch.plan.estimates.dry_run import emulate_trial
 
     try:
         prediction = emulate_trial(trial)

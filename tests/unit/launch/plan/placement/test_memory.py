@@ -23,7 +23,7 @@ from decentral.launch.hosts.requirements import check_facts, count_split_jobs
 from decentral.launch.hosts.spread import find_eligible_hosts
 from decentral.launch.jobs import JobScheduler
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.memory_plan import measure_footprints
+from decentral.launch.plan.placement.memory_plan import measure_footprints
 from decentral.tasks._resnet import RESNETS
 from decentral.training.activations import measure_activations
 from decentral.training.interfaces import Sgd, TorchClass

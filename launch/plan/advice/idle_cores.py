@@ -10,7 +10,7 @@ from statistics import fmean
 from decentral.errors import format_problem, merge_arm_problems
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.plan.compose import SharedCache, count_local_steps
-from decentral.launch.plan.durations import estimate_rounds
+from decentral.launch.plan.estimates.durations import estimate_rounds
 from decentral.notes import Note
 
 LONG_JOB_S = 1800

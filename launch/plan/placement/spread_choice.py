@@ -33,7 +33,7 @@ from decentral.launch.hosts.spread import (
     estimate_speedup,
     propose_spread,
 )
-from decentral.launch.plan.traffic import estimate_outgoing_bytes
+from decentral.launch.plan.estimates.traffic import estimate_outgoing_bytes
 from decentral.training.interfaces import FLOAT_BYTES
 
 _BYTE_CPU_S = 6.6e-9

@@ -9,8 +9,8 @@ import pytest
 from decentral.errors import PreflightError, RunFailed
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.spread import LinkReport
-from decentral.launch.plan.host_speeds import add_speeds
-from decentral.launch.plan.spread_choice import choose_spread
+from decentral.launch.plan.placement.host_speeds import add_speeds
+from decentral.launch.plan.placement.spread_choice import choose_spread
 from tests.support.given_hosts import GivenMeasurements, make_hosts, make_jobs
 
 BLOCKED = LinkReport(["h1 cannot connect to h2: timed out"])

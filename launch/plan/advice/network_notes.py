@@ -10,8 +10,8 @@ from decentral.errors import DataError, RunFailed, format_problem
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.traffic import has_irregular_traffic
 from decentral.launch.hosts.requirements import format_bytes
-from decentral.launch.plan.durations import estimate_rounds, sample_links
-from decentral.launch.plan.traffic import estimate_traffic
+from decentral.launch.plan.estimates.durations import estimate_rounds, sample_links
+from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.network import tcp
 from decentral.network.packets import BURST_NS, MIN_BURST_PACKETS
 
@@ -101,7 +101,7 @@ def _estimate_network_cpu_s(job: JobSpec, message_bytes: int) -> tuple[float, fl
 
 def _estimate_training_cpu_s(job: JobSpec) -> float:
     """Return the CPU seconds for the job's training, from a few timed steps. A GPU needs no CPU time."""
-    from decentral.launch.plan.spread_choice import can_be_timed
+    from decentral.launch.plan.placement.spread_choice import can_be_timed
     from decentral.launch.trainers.local import load_task
     from decentral.launch.trainers.sample_time import measure_sample_s
 

@@ -15,11 +15,11 @@ import torch
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import ConfigError
 from decentral.launch.experiment.registry import built_in_components
+from decentral.launch.plan.advice.notes import estimate_tcp_effect, target_note
+from decentral.launch.plan.checks.data_checks import TRIAL_ROUNDS, check_with_data
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.data_checks import TRIAL_ROUNDS, check_with_data
-from decentral.launch.plan.dry_run import emulate_trial, make_trial_job
-from decentral.launch.plan.notes import estimate_tcp_effect, target_note
-from decentral.launch.plan.predict import predict
+from decentral.launch.plan.estimates.dry_run import emulate_trial, make_trial_job
+from decentral.launch.plan.estimates.predict import predict
 from decentral.launch.plan.study import Study, build_study, load_study_file, without_training
 from decentral.launch.progress.display import Progress
 from decentral.messages import MessageInfo
@@ -281,8 +281,8 @@ def test_note_if_models_are_too_large_for_a_trial_run(
 ) -> None:
     study = load_digits_study(tmp_path, "algorithm='decentral.nodes.dpsgd:DPsgd'")
     assert list_note_texts(study) == []
-    monkeypatch.setattr("decentral.launch.plan.data_checks.MAX_TRIAL_BYTES", 10**5)
-    monkeypatch.setattr("decentral.launch.plan.notes.MAX_TRIAL_BYTES", 10**5)
+    monkeypatch.setattr("decentral.launch.plan.checks.data_checks.MAX_TRIAL_BYTES", 10**5)
+    monkeypatch.setattr("decentral.launch.plan.advice.notes.MAX_TRIAL_BYTES", 10**5)
     (note,) = list_note_texts(study)
     assert note.endswith("the models of 40 nodes need more than 100 kB; validate it with fewer nodes")
 
@@ -316,7 +316,7 @@ def test_invalid_optimizers_and_schedules_are_rejected(tmp_path: Path, override:
 
 
 def test_built_in_models_need_no_trial_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decentral.launch.plan.data_checks.load_learning", None)
+    monkeypatch.setattr("decentral.launch.plan.checks.data_checks.load_learning", None)
     check_with_data(load_digits_study(tmp_path, "data.partition=iid"))
 
 
@@ -594,8 +594,8 @@ def test_note_if_mosaic_defaults_to_a_single_fragment(tmp_path: Path, arm: str, 
 
 
 def test_the_plan_does_not_emulate_large_models_to_estimate_traffic(monkeypatch: pytest.MonkeyPatch) -> None:
-    from decentral.launch.plan import traffic
     from decentral.launch.plan.compose import compose_job
+    from decentral.launch.plan.estimates import traffic
     from tests.support.harness import arm
 
     topology = {"name": "ring"}

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from decentral.errors import ConfigError
-from decentral.launch.plan.data_checks import check_with_data
+from decentral.launch.plan.checks.data_checks import check_with_data
 from decentral.launch.plan.study import Study, build_study
 from decentral.topology.graphs import UndirectedGraph
 from tests.support.gradient_algorithms import MODULE, make_arm

@@ -28,9 +28,18 @@ from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.experiment.traffic import RoundTraffic, has_irregular_traffic
 from decentral.launch.hosts.requirements import format_bytes
-from decentral.launch.plan.aggregation_checks import describe_bypassed_rule
-from decentral.launch.plan.compose import SharedCache
-from decentral.launch.plan.data_checks import (
+from decentral.launch.plan.advice.equivalent_arms import equivalent_arm_notes
+from decentral.launch.plan.advice.idle_settings import describe_idle_settings
+from decentral.launch.plan.advice.network_notes import describe_network_model
+from decentral.launch.plan.advice.predict_with_notes import describe_predictions
+from decentral.launch.plan.advice.sample_notes import (
+    describe_augmented_evaluation,
+    describe_old_numbering,
+    describe_unseeded_data,
+)
+from decentral.launch.plan.advice.schedule_notes import describe_schedule_speed
+from decentral.launch.plan.checks.aggregation_checks import describe_bypassed_rule
+from decentral.launch.plan.checks.data_checks import (
     MAX_TRIAL_BYTES,
     describe_probabilities,
     describe_trial_faults,
@@ -41,7 +50,11 @@ from decentral.launch.plan.data_checks import (
     is_too_large_for_trial,
     samples_key,
 )
-from decentral.launch.plan.durations import (
+from decentral.launch.plan.checks.gradient_checks import describe_unused_optimizer
+from decentral.launch.plan.checks.mixing_matrices import describe_weights
+from decentral.launch.plan.checks.per_node import local_test_set_notes, per_node_notes
+from decentral.launch.plan.compose import SharedCache
+from decentral.launch.plan.estimates.durations import (
     emulate_sending_s,
     estimate_round_s,
     list_receivers,
@@ -49,23 +62,10 @@ from decentral.launch.plan.durations import (
     send_times_s,
     slowest_send_time_s,
 )
-from decentral.launch.plan.equivalent_arms import equivalent_arm_notes
-from decentral.launch.plan.gradient_checks import describe_unused_optimizer
-from decentral.launch.plan.idle_settings import describe_idle_settings
-from decentral.launch.plan.mixing_matrices import describe_weights
-from decentral.launch.plan.network_model import describe_network_model
-from decentral.launch.plan.per_node import local_test_set_notes, per_node_notes
+from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.launch.plan.plan import representative_jobs
-from decentral.launch.plan.prediction_notes import describe_predictions
-from decentral.launch.plan.sample_notes import (
-    describe_augmented_evaluation,
-    describe_old_numbering,
-    describe_unseeded_data,
-)
-from decentral.launch.plan.schedule_checks import describe_schedule_speed
 from decentral.launch.plan.servers import describe_server, describe_server_statistics, describe_slow_download
 from decentral.launch.plan.study import Study
-from decentral.launch.plan.traffic import estimate_traffic
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.trainers.local import load_learning
 from decentral.network import tcp

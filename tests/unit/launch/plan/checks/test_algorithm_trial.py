@@ -11,8 +11,8 @@ import pytest
 
 from decentral.errors import ConfigError
 from decentral.launch.plan import isolation
-from decentral.launch.plan.data_checks import check_with_data
-from decentral.launch.plan.notes import collect_notes
+from decentral.launch.plan.advice.notes import collect_notes
+from decentral.launch.plan.checks.data_checks import check_with_data
 from decentral.launch.plan.study import build_study
 from decentral.launch.user_code.opened_files import list_opened_files, watch_opened_files
 from decentral.node import loop_guard

@@ -25,9 +25,9 @@ from decentral.launch.experiment.registry import (
 )
 from decentral.launch.experiment.run import JobSpec, TrainingSpec
 from decentral.launch.experiment.schema import Arm
+from decentral.launch.plan.checks.gradient_checks import find_gradient_problems
 from decentral.launch.plan.compose import SharedCache
 from decentral.launch.plan.executor_choice import HOW_TO_GET_LINUX, NEEDS_LINUX
-from decentral.launch.plan.gradient_checks import find_gradient_problems
 from decentral.launch.plan.problems import (
     check_arms,
     collect_seed_problems,
@@ -47,7 +47,7 @@ from decentral.training.losses_and_metrics import UndefinedMetric
 from decentral.training.task_operations import operations_of
 
 if TYPE_CHECKING:
-    from decentral.launch.plan.algorithm_trial import Trial
+    from decentral.launch.plan.checks.algorithm_trial import Trial
 
 TRIAL_ROUNDS = 2
 """Rounds in the trial of a custom algorithm. It takes two, so that the first messages have arrived."""
@@ -148,7 +148,9 @@ def is_too_large_for_trial(job: JobSpec) -> bool:
 
 def _try_algorithm(job: JobSpec) -> list[str]:
     """Run the first rounds of the job's algorithm without training, and return any problems."""
-    from decentral.launch.plan.algorithm_trial import try_algorithm  # imported late, as few jobs need it
+    from decentral.launch.plan.checks.algorithm_trial import (
+        try_algorithm,  # imported late, as few jobs need it
+    )
 
     problem = try_algorithm(job, TRIAL_ROUNDS).problem
     return [] if problem is None else [problem]
@@ -203,7 +205,9 @@ def _observe_trial(job: JobSpec, cache: SharedCache) -> Trial | None:
     """
     if not custom_module_name(job.arm.algorithm.name) or is_too_large_for_trial(job):
         return None
-    from decentral.launch.plan.algorithm_trial import try_algorithm  # imported late, as few jobs need it
+    from decentral.launch.plan.checks.algorithm_trial import (
+        try_algorithm,  # imported late, as few jobs need it
+    )
 
     key = job.arm.model_dump_json(include=_ALGORITHM_KEYS), job.arm.train.local_steps
     trial = cache(partial(try_algorithm, job, TRIAL_ROUNDS), "trial", *key)

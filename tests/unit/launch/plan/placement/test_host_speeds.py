@@ -11,8 +11,12 @@ import pytest
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.placement import place_by_facts
 from decentral.launch.hosts.placement_plan import PlacementPlan
-from decentral.launch.plan.host_rounding import find_needed_placements, find_stored_spread, plan_safe_turns
-from decentral.launch.plan.host_speeds import add_speeds, describe_slow_hosts
+from decentral.launch.plan.placement.host_rounding import (
+    find_needed_placements,
+    find_stored_spread,
+    plan_safe_turns,
+)
+from decentral.launch.plan.placement.host_speeds import add_speeds, describe_slow_hosts
 from tests.support.given_hosts import GivenMeasurements, make_hosts, make_jobs
 
 

@@ -13,7 +13,7 @@ from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.experiment.traffic import has_irregular_traffic
-from decentral.launch.plan.traffic import estimate_traffic
+from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.memory_limit import check_memory
 from decentral.mixing import Fragmenter
 from decentral.topology.graphs import Topology

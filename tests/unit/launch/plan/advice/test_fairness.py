@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from decentral.launch.cli import app
 from decentral.launch.experiment.document import built_in_experiments, read_experiment
 from decentral.launch.experiment.sweep import expand_draft
+from decentral.launch.plan.advice.fairness import describe_unequal_jobs
 from decentral.launch.plan.compose import SharedCache, compose_job
-from decentral.launch.plan.fairness import describe_unequal_jobs
 from decentral.launch.plan.shared_compute import share_compute_times
 from decentral.launch.plan.study import build_study
 from decentral.results.analysis.fairness import describe_unequal_conditions

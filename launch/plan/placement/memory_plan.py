@@ -23,8 +23,8 @@ from decentral.launch.hosts.requirements import (
     format_bytes,
 )
 from decentral.launch.plan.compose import SharedCache
-from decentral.launch.plan.durations import estimate_rounds
 from decentral.launch.plan.engine_choice import Engines
+from decentral.launch.plan.estimates.durations import estimate_rounds
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.trainers.local import load_task
 from decentral.notes import Note

@@ -20,7 +20,7 @@ from decentral.launch.hosts.balance import estimate_work
 from decentral.launch.hosts.hosts import Hosts
 from decentral.launch.hosts.placement import estimate_speeds, get_core_speeds, place_by_facts
 from decentral.launch.hosts.requirements import check_facts, estimate_host_memory
-from decentral.launch.plan.spread_choice import Measurements, can_be_timed
+from decentral.launch.plan.placement.spread_choice import Measurements, can_be_timed
 from decentral.launch.trainers.sample_time import LONG_STEP_S
 
 _Facts: TypeAlias = Mapping[str, Mapping[str, Any]]

@@ -17,12 +17,12 @@ from decentral.errors import ConfigError, Interrupted
 from decentral.launch.cli import app
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment
-from decentral.launch.plan import predict as module
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.dry_run import MESSAGE_OUTCOMES, Prediction
-from decentral.launch.plan.predict import predict, prediction_tables
+from decentral.launch.plan.estimates import predict as module
+from decentral.launch.plan.estimates.dry_run import MESSAGE_OUTCOMES, Prediction
+from decentral.launch.plan.estimates.predict import predict, prediction_tables
+from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.launch.plan.study import build_study, without_training
-from decentral.launch.plan.traffic import estimate_traffic
 from tests.support.asynchronous_arms import make_network_arm
 from tests.support.harness import SilentDisplay, arm, events, run
 

@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from decentral import system
 from decentral.launch.cli import app
 from decentral.launch.experiment.run import Footprint, JobSpec
+from decentral.launch.plan.advice.idle_cores import suggest_threads
 from decentral.launch.plan.compose import compose_job
-from decentral.launch.plan.idle_cores import suggest_threads
 from tests.support.harness import make_algorithm_arm
 
 LARGE = (("weight", (1024, 1024, 3, 3)),)

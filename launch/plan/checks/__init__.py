@@ -1,0 +1,1 @@
+"""Checks that refuse an experiment before it runs."""

@@ -1,0 +1,1 @@
+"""Estimates of a job's duration and traffic, made without training."""

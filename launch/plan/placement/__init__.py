@@ -1,0 +1,1 @@
+"""Decisions about which hosts run a job, and the measurements that they need."""
