@@ -25,7 +25,7 @@ from decentral.training.gradients import (
     get_statistics,
 )
 from decentral.training.interfaces import FinalModel, Learner, Poll, TimeAware
-from decentral.training.rng_state import derive_seed, step_seed
+from decentral.training.randomness.rng_state import derive_seed, step_seed
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike

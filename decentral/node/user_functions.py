@@ -16,7 +16,7 @@ from decentral.errors import RunFailed
 from decentral.node.local_steps import Batch, Compute, check_vector
 from decentral.training.function_calls import FunctionCall, FunctionHost, Samples, TakesLoss, dump_call
 from decentral.training.interfaces import Learner
-from decentral.training.rng_state import derive_seed
+from decentral.training.randomness.rng_state import derive_seed
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike

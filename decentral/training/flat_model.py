@@ -22,17 +22,17 @@ import numpy as np
 
 from decentral import FloatArray, IntArray, aligned_zeros
 from decentral.errors import ConfigError, RunFailed
-from decentral.training.device_samples import DeviceSamples
-from decentral.training.gpu import select_gpu_kernels
+from decentral.training.devices.device_samples import DeviceSamples
+from decentral.training.devices.gpu import select_gpu_kernels
 from decentral.training.gradients import Ranges, find_untrained_ranges
 from decentral.training.interfaces import Shapes, size_of
-from decentral.training.rng_state import RngScope
+from decentral.training.randomness.rng_state import RngScope
 
 if TYPE_CHECKING:
     import torch
 
     from decentral.training.inspection.python_state import Snapshot, Variable
-    from decentral.training.user_generators import Generator
+    from decentral.training.randomness.user_generators import Generator
 
 ModuleBuilder: TypeAlias = "Callable[[], torch.nn.Module]"
 
@@ -139,7 +139,7 @@ class FlatModel:
         if device == "cpu" or user_code is None:
             self.module = build_module(module_factory).to(device)
         else:
-            from decentral.training.gpu_module import build_on_gpu
+            from decentral.training.devices.gpu_module import build_on_gpu
 
             self.module = build_on_gpu(lambda: build_module(module_factory), device)
         self.module.train()  # pretrained models come in evaluation mode
@@ -342,7 +342,7 @@ class FlatModel:
         """Return a context in which a user's module on a GPU may also use tensors that are on the CPU."""
         if self.device == "cpu" or self.snapshot is None:
             return nullcontext()
-        from decentral.training.mixed_devices import CopyOperands
+        from decentral.training.devices.mixed_devices import CopyOperands
 
         return CopyOperands(self._x.device)
 
@@ -426,7 +426,7 @@ def _shares_memory(first: torch.Tensor, second: torch.Tensor) -> bool:
 
 def build_module(module_factory: ModuleBuilder, seed: int = 0) -> torch.nn.Module:
     """Build a new module with the random ``seed``. Its initial values do not depend on the platform."""
-    from decentral.training.initialization import reference_rounding
+    from decentral.training.randomness.initialization import reference_rounding
 
     with RngScope(seed), reference_rounding():
         module = module_factory().cpu()

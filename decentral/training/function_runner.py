@@ -20,19 +20,19 @@ from decentral import FloatArray, IntArray
 from decentral.errors import RunFailed
 from decentral.seeding import Seeds
 from decentral.training.batches import DataSplit, Prepare
-from decentral.training.determinism import run_deterministically
+from decentral.training.devices.determinism import run_deterministically
+from decentral.training.devices.gpu import allow_rnn_gradients, explain_gpu_memory
+from decentral.training.devices.mixed_devices import allow_any_device
+from decentral.training.devices.precision import tf32_scope
+from decentral.training.devices.threads import threads_scope
 from decentral.training.engines.eager import StepLoss
 from decentral.training.flat_model import FlatModel, named_tensors
 from decentral.training.frozen_guard import get_frozen_guard
 from decentral.training.function_calls import FrozenModel, FunctionCall, Samples, TaskLoss
-from decentral.training.gpu import allow_rnn_gradients, explain_gpu_memory
 from decentral.training.interfaces import Poll, Sgd
 from decentral.training.losses_and_metrics import Loss
-from decentral.training.mixed_devices import allow_any_device
-from decentral.training.precision import tf32_scope
-from decentral.training.rng_state import RngScope
-from decentral.training.threads import threads_scope
-from decentral.training.user_generators import reseed
+from decentral.training.randomness.rng_state import RngScope
+from decentral.training.randomness.user_generators import reseed
 
 
 @dataclass(frozen=True)

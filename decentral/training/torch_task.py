@@ -26,6 +26,7 @@ from decentral.training.batch_statistics import (
     recomputing_statistics,
 )
 from decentral.training.batches import DataSplit, Prepare
+from decentral.training.devices.gpu import explain_gpu_memory, start_gpu
 from decentral.training.engines.batched import BatchedEngine
 from decentral.training.engines.eager import EagerEngine
 from decentral.training.engines.engine import EngineLearner, TrainingEngine
@@ -41,7 +42,6 @@ from decentral.training.flat_model import (
     tensor_views,
     to_stored_order,
 )
-from decentral.training.gpu import explain_gpu_memory, start_gpu
 from decentral.training.inspection.findings import Findings
 from decentral.training.interfaces import (
     Engine,
@@ -62,10 +62,10 @@ from decentral.training.losses_and_metrics import (
     cross_entropy,
     find_undefined_metrics,
 )
-from decentral.training.optimizer_state import StateExchangingEngine, StateExchangingTask
-from decentral.training.optimizers import why_not_compilable
+from decentral.training.optimization.optimizer_state import StateExchangingEngine, StateExchangingTask
+from decentral.training.optimization.optimizers import why_not_compilable
 from decentral.training.poisoning import Poisoning
-from decentral.training.rng_state import RngScope
+from decentral.training.randomness.rng_state import RngScope
 from decentral.training.task_operations import TaskOperations
 
 if TYPE_CHECKING:
@@ -163,7 +163,7 @@ class LoadedTorchTask(TaskOperations):
 
     def move(self, device: str) -> None:
         """Train and evaluate on ``device`` from now on, using torch's deterministic kernels."""
-        from decentral.training.mixed_devices import allow_any_device
+        from decentral.training.devices.mixed_devices import allow_any_device
 
         if device == self._device:
             return

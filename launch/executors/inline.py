@@ -39,7 +39,7 @@ from decentral.launch.worker.agent_channel import ProgressReporter
 from decentral.launch.worker.inline_job import JobListener, create_inline_job
 from decentral.launch.worker.workload import build_workload
 from decentral.system import raise_open_file_limit
-from decentral.training import determinism
+from decentral.training.devices import determinism
 from decentral.training.interfaces import LoadedTask
 from decentral.transport.channels import Channel
 

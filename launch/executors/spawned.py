@@ -47,7 +47,7 @@ from decentral.launch.user_code.pinned_sources import Sources, add_pins, pinned
 from decentral.launch.user_code.user_modules import find_user_modules, import_user_modules
 from decentral.launch.worker.agent_channel import ProgressReporter
 from decentral.system import INTERRUPT_SIGNALS, read_change_time_ns
-from decentral.training.usable_gpus import list_gpus
+from decentral.training.devices.usable_gpus import list_gpus
 
 _WORKER_ENVIRONMENT = ENVIRONMENT | {
     "VECLIB_MAXIMUM_THREADS": "1",  # Apple's Accelerate ignores the other thread limits

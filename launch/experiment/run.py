@@ -41,7 +41,7 @@ from decentral.tasks.synthetic import Quadratic, Untrained
 from decentral.topology.graphs import Topology
 from decentral.training.activations import Activations
 from decentral.training.interfaces import Outline, Sgd, Task, batch_sizes
-from decentral.training.optimizer_state import StateExchangingTask
+from decentral.training.optimization.optimizer_state import StateExchangingTask
 
 
 @dataclass(frozen=True, eq=False)

@@ -20,7 +20,7 @@ from decentral.data.storage import data_folder, dataset_name
 from decentral.errors import DataError
 from decentral.launch.experiment.run import JobSpec
 from decentral.probe import DatasetPart, list_visible
-from decentral.training.optimizer_state import StateExchangingTask
+from decentral.training.optimization.optimizer_state import StateExchangingTask
 
 _FOLDER_KEYS = ("folder", "train_dir", "test_dir", "images_dir", "text")
 """The keys of ``[data]`` with which the user can name the folders of a built-in dataset."""

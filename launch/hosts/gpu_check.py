@@ -9,9 +9,9 @@ import numpy as np
 
 from decentral import FloatArray
 from decentral.errors import DecentralError
+from decentral.training.devices.usable_gpus import explain_unusable_gpus, list_gpus
 from decentral.training.interfaces import Compilable, Sgd, Task, TorchClass
 from decentral.training.task_operations import operations_of
-from decentral.training.usable_gpus import explain_unusable_gpus, list_gpus
 
 GPUS_HEADER = "host", "GPU", "name", "training compared with the CPU"
 _SETTINGS = (

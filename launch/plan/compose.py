@@ -63,7 +63,7 @@ from decentral.seeding import Seeds
 from decentral.tasks.synthetic import Untrained
 from decentral.topology.graphs import Topology
 from decentral.training.interfaces import Task, outline
-from decentral.training.optimizer_state import with_exchanged_state
+from decentral.training.optimization.optimizer_state import with_exchanged_state
 
 T = TypeVar("T")
 

@@ -44,8 +44,8 @@ from decentral.launch.run_folder.input_files import read_input_files
 from decentral.launch.user_code.user_modules import make_importable
 from decentral.notes import Note
 from decentral.training.interfaces import PartlyExchanged
-from decentral.training.optimizer_state import StateExchangingTask
-from decentral.training.optimizers import check_optimizer
+from decentral.training.optimization.optimizer_state import StateExchangingTask
+from decentral.training.optimization.optimizers import check_optimizer
 
 SAMPLED_ROUNDS = 10
 """Number of rounds that are sampled to find out how many models a node receives."""

@@ -7,7 +7,7 @@ import traceback
 from decentral.errors import DecentralError, ProcessKilled, RunFailed, is_out_of_memory
 from decentral.launch.protocol import ErrorReport
 from decentral.system import read_memory_limits
-from decentral.training.gpu import describe_full_gpu, is_gpu_full
+from decentral.training.devices.gpu import describe_full_gpu, is_gpu_full
 
 MAX_ERROR_CHARACTERS = 20_000
 """The maximum length of a reported error message, and also of its traceback."""

@@ -3,7 +3,7 @@
 There is one rule: a process that may have started CUDA or autograd's device threads is never forked to run
 torch. The child could not use a GPU, and could not call ``backward`` even on the CPU.
 
-OpenMP's threads need no rule, because ``decentral.training.threads`` ends them before every fork.
+OpenMP's threads need no rule, because ``decentral.training.devices.threads`` ends them before every fork.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ from decentral.launch.protocol import (
     TrainerReply,
 )
 from decentral.launch.trainers.slots import Slots, read_state, write_state
-from decentral.training import determinism
+from decentral.training.devices import determinism
 from decentral.training.gradients import Ranges, StepSettings
 from decentral.training.interfaces import Learner, LearnerFactory, Poll, Scores
 from decentral.transport.channels import Channel

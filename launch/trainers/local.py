@@ -42,7 +42,7 @@ from decentral.launch.trainers.task_checks import (
 )
 from decentral.launch.trainers.task_evaluation import TaskEvaluation
 from decentral.system import find_c_function, read_work_clock_ns
-from decentral.training.gpu import name_device, release_gpu_memory
+from decentral.training.devices.gpu import name_device, release_gpu_memory
 from decentral.training.interfaces import (
     Batchable,
     Compilable,

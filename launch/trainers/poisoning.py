@@ -19,7 +19,7 @@ from decentral.training.backdoor import TARGET_CLASS, create_trigger
 from decentral.training.batches import DataSplit
 from decentral.training.interfaces import LoadedTask
 from decentral.training.poisoning import DEFAULT_SHARE, Poison, Poisoning
-from decentral.training.rng_state import RngScope
+from decentral.training.randomness.rng_state import RngScope
 from decentral.training.task_operations import operations_of
 
 _KEY = "adversaries.attack"

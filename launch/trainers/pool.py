@@ -60,10 +60,10 @@ from decentral.launch.trainers.slots import Slots
 from decentral.launch.trainers.step_settings import get_step_settings
 from decentral.launch.trainers.trainer_process import run_trainer
 from decentral.launch.user_code.user_modules import import_user_modules
+from decentral.training.devices.usable_gpus import list_gpus
 from decentral.training.engines.batched import MAX_BATCHED_MODELS
 from decentral.training.evaluation_cache import EvaluationCache
 from decentral.training.interfaces import LoadedTask
-from decentral.training.usable_gpus import list_gpus
 from decentral.transport.channels import Channel
 
 POOL_EXIT_TIMEOUT_S = 0.3

@@ -51,7 +51,7 @@ from decentral.launch.worker.workload import Emulation, Workload, build_observer
 from decentral.messages import OBSERVER_KINDS, payload_limit
 from decentral.node.observer import Observer
 from decentral.node.timekeeper_protocol import NodeFailed, NotSaved, Saved
-from decentral.training import determinism
+from decentral.training.devices import determinism
 from decentral.transport.channels import Channel
 from decentral.transport.encryption import AUTH_THREAD_PREFIX, Endpoint, ListenAddress, PeerAddresses
 from decentral.transport.real_network import RealNetworkClient

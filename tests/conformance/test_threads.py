@@ -19,9 +19,9 @@ from decentral.launch.executors.inline import InlineExecutor
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.trainers.local import load_learning
-from decentral.training import threads as threads_module
+from decentral.training.devices import threads as threads_module
+from decentral.training.devices.threads import threads_scope
 from decentral.training.interfaces import Sgd
-from decentral.training.threads import threads_scope
 from tests.support.gradient_algorithms import make_arm
 from tests.support.harness import run
 from tests.support.resumed_runs import assert_resume_is_identical

@@ -15,10 +15,10 @@ from decentral.launch.trainers.client import RemoteLearner
 from decentral.launch.trainers.local import load_learning
 from decentral.launch.trainers.server import Trainer
 from decentral.seeding import Seeds
+from decentral.training.devices.gpu import start_gpu
 from decentral.training.flat_model import build_module, flatten, named_tensors
-from decentral.training.gpu import start_gpu
 from decentral.training.interfaces import Sgd
-from decentral.training.optimizer_classes import supported_classes
+from decentral.training.optimization.optimizer_classes import supported_classes
 from tests.support.harness import arm
 
 TASKS = {}

@@ -10,7 +10,7 @@ from typing import Any
 
 from decentral.launch.hosts import reference_results
 from decentral.launch.hosts.reference_run import run_reference
-from decentral.training.initialization import is_reference_platform
+from decentral.training.randomness.initialization import is_reference_platform
 
 _HEADER = '''\
 """The results that ``decentral doctor`` expects. ``python -m tests.regression.doctor`` writes this file."""

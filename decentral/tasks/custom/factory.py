@@ -13,7 +13,7 @@ from decentral.tasks.custom.several_inputs import accept_several_inputs
 from decentral.tasks.custom.user_errors import explain_user_errors
 from decentral.training.flat_model import ModuleBuilder, module_mode
 from decentral.training.inspection.python_state import Snapshot, memory_groups
-from decentral.training.user_generators import preserve_states, reseed
+from decentral.training.randomness.user_generators import preserve_states, reseed
 
 _built_parameters: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
 """The trained parameters of all modules built so far, by ``id``, to detect parameters that are reused."""

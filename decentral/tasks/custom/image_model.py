@@ -18,7 +18,7 @@ from decentral.training.batches import Prepare
 from decentral.training.flat_model import ModuleBuilder
 from decentral.training.inspection.steps import reproducibly
 from decentral.training.interfaces import Metric, PartlyExchanged, Shapes
-from decentral.training.rng_state import RngScope
+from decentral.training.randomness.rng_state import RngScope
 from decentral.training.torch_task import LoadedTorchTask
 
 

@@ -21,6 +21,7 @@ from decentral.errors import ConfigError
 from decentral.tasks.custom.argument_order import accept_outputs_first
 from decentral.tasks.custom.user_errors import call_metric, explain_user_errors
 from decentral.training.batches import DataSplit
+from decentral.training.devices.mixed_devices import allow_any_device
 from decentral.training.inspection.tracing import Operand, Trace, storage_of
 from decentral.training.interfaces import Metric, Split
 from decentral.training.losses_and_metrics import (
@@ -32,7 +33,6 @@ from decentral.training.losses_and_metrics import (
     root_mean_squared_error,
     squared_error,
 )
-from decentral.training.mixed_devices import allow_any_device
 
 _CUSTOM_LOSS_ADVICE = "or pass your own loss and metrics"
 _TRIAL_TARGET_COUNT = 16

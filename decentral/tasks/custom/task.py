@@ -23,6 +23,7 @@ from decentral.tasks.custom.user_errors import explain_user_errors
 from decentral.training.augmentation import PerSample, is_torchvision_transform
 from decentral.training.batch_statistics import find_tracking_layers
 from decentral.training.batches import IGNORED_LABEL, DataSplit, Prepare
+from decentral.training.devices.mixed_devices import allow_any_device
 from decentral.training.flat_model import ModuleBuilder, build_module, get_checked_tensors, named_tensors
 from decentral.training.inspection.findings import Findings
 from decentral.training.inspection.model_inspection import inspect_model
@@ -31,8 +32,7 @@ from decentral.training.inspection.steps import Steps, is_small, single_threaded
 from decentral.training.inspection.tracing import Trace
 from decentral.training.interfaces import Metric, PartlyExchanged, Shapes, Split, Task
 from decentral.training.losses_and_metrics import Loss, MetricFunction, cross_entropy
-from decentral.training.mixed_devices import allow_any_device
-from decentral.training.rng_state import RngScope
+from decentral.training.randomness.rng_state import RngScope
 from decentral.training.torch_task import LoadedTorchTask
 
 _TRIAL_BATCH_SIZES = 2, 16, 64

@@ -21,7 +21,7 @@ from decentral.tasks.custom.user_errors import explain_user_errors
 from decentral.training.batches import DataSplit
 from decentral.training.inspection.python_state import Snapshot, fingerprint
 from decentral.training.interfaces import Split
-from decentral.training.rng_state import RngScope, rng_fingerprint
+from decentral.training.randomness.rng_state import RngScope, rng_fingerprint
 
 _REREAD_SAMPLES = 200
 _SAME_SHAPE = "all samples must be arrays of numbers with the same shape, so pad them to one size"

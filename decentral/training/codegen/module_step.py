@@ -36,8 +36,8 @@ from decentral.training.flat_model import (
 )
 from decentral.training.interfaces import Sgd
 from decentral.training.losses_and_metrics import Loss
-from decentral.training.optimizers import get_optimizer_settings
-from decentral.training.rng_state import RngScope
+from decentral.training.optimization.optimizers import get_optimizer_settings
+from decentral.training.randomness.rng_state import RngScope
 
 _CONSTANTS, _MODEL, _INPUTS, _OUTPUTS = range(4)
 """The argument positions of the arrays that a compiled forward pass is called with."""

@@ -11,7 +11,7 @@ from decentral.compiler.math_functions import square_root
 from decentral.compiler.program import Program
 from decentral.compiler.tensors import Tensor
 from decentral.training.interfaces import Sgd
-from decentral.training.optimizers import get_optimizer_settings
+from decentral.training.optimization.optimizers import get_optimizer_settings
 
 
 class UpdateRule(NamedTuple):

@@ -15,8 +15,8 @@ from decentral.errors import RunFailed
 from decentral.training.batches import DataSplit, Prepare
 from decentral.training.engines.compiled import CompiledEngine, CompiledLearner
 from decentral.training.interfaces import Poll, Sgd
-from decentral.training.optimizers import get_optimizer_settings
-from decentral.training.rng_state import RngScope, derive_seed, step_seed
+from decentral.training.optimization.optimizers import get_optimizer_settings
+from decentral.training.randomness.rng_state import RngScope, derive_seed, step_seed
 
 _TRIAL_SAMPLES = 64
 _TRIAL_PASSES = 4

@@ -20,14 +20,14 @@ import numpy as np
 from decentral import AnyArray, FloatArray, IntArray
 from decentral.errors import raise_if_out_of_memory
 from decentral.training.batches import DataSplit, Prepare
-from decentral.training.determinism import run_deterministically
+from decentral.training.devices.determinism import run_deterministically
+from decentral.training.devices.gpu import explain_gpu_memory, has_room
+from decentral.training.devices.precision import tf32_scope
 from decentral.training.engines.engine import EngineLearner
 from decentral.training.flat_model import FlatModel, draw_initial_model, tensor_views
-from decentral.training.gpu import explain_gpu_memory, has_room
 from decentral.training.interfaces import Poll, Sgd, size_of
 from decentral.training.losses_and_metrics import Loss
-from decentral.training.precision import tf32_scope
-from decentral.training.rng_state import RngScope, rng_fingerprint
+from decentral.training.randomness.rng_state import RngScope, rng_fingerprint
 
 if TYPE_CHECKING:
     import torch

@@ -14,8 +14,8 @@ from decentral.training.batches import DataSplit
 from decentral.training.engines.engine import EngineLearner
 from decentral.training.gradients import Ranges
 from decentral.training.interfaces import LearnerFactory, Poll, Sgd
-from decentral.training.optimizers import get_optimizer_settings, get_schedule
-from decentral.training.rng_state import derive_seed
+from decentral.training.optimization.optimizers import get_optimizer_settings, get_schedule
+from decentral.training.randomness.rng_state import derive_seed
 
 if TYPE_CHECKING:
     from decentral.compiler.machine_code import CompiledProgram

@@ -16,17 +16,17 @@ import numpy as np
 from decentral import AnyArray, FloatArray, IntArray
 from decentral.seeding import Seeds
 from decentral.training.batches import DataSplit, Prepare
-from decentral.training.determinism import run_deterministically
+from decentral.training.devices.determinism import run_deterministically
+from decentral.training.devices.gpu import explain_gpu_memory, has_room
+from decentral.training.devices.precision import autocast_scope, tf32_scope
+from decentral.training.devices.threads import threads_scope
 from decentral.training.engines.engine import EngineLearner
 from decentral.training.flat_model import FlatModel
-from decentral.training.gpu import explain_gpu_memory, has_room
 from decentral.training.interfaces import Poll, Sgd, size_of
 from decentral.training.losses_and_metrics import Loss
-from decentral.training.optimizers import Optimizer
-from decentral.training.precision import autocast_scope, tf32_scope
-from decentral.training.rng_state import RngScope, derive_seed, step_seed
-from decentral.training.threads import threads_scope
-from decentral.training.user_generators import get_state, reseed, set_state
+from decentral.training.optimization.optimizers import Optimizer
+from decentral.training.randomness.rng_state import RngScope, derive_seed, step_seed
+from decentral.training.randomness.user_generators import get_state, reseed, set_state
 
 if TYPE_CHECKING:
     import torch

@@ -17,7 +17,7 @@ from decentral import AnyArray, FloatArray, IntArray, aligned_zeros
 from decentral.training.batches import BatchSampler, DataSplit
 from decentral.training.gradients import Ranges
 from decentral.training.interfaces import Poll, Sgd
-from decentral.training.optimizers import get_schedule
+from decentral.training.optimization.optimizers import get_schedule
 
 
 class TrainingEngine(Protocol):

@@ -18,7 +18,7 @@ from decentral.training.flat_model import (
 from decentral.training.inspection.python_state import Snapshot, fingerprint, memory_groups
 from decentral.training.inspection.steps import BATCH_SIZE_PERIOD, Steps, is_small
 from decentral.training.inspection.tracing import Trace, storage_of
-from decentral.training.rng_state import RngScope, rng_fingerprint_without_torch
+from decentral.training.randomness.rng_state import RngScope, rng_fingerprint_without_torch
 
 _BRANCHING_STEPS = 16
 """Steps to run for a model that branches. A layer skipped half of the time is missed once in 65,536."""

@@ -32,7 +32,7 @@ from decentral.training.inspection.python_state import Snapshot, fingerprint
 from decentral.training.inspection.steps import Steps, is_small, reproducibly
 from decentral.training.inspection.tracing import Operation, Trace, storage_of
 from decentral.training.inspection.variables import Replay, Variables, classify_variables, is_close
-from decentral.training.rng_state import RngScope
+from decentral.training.randomness.rng_state import RngScope
 from decentral.trial_output import count_held_writes
 
 _INDEXING = {"embedding", "_embedding_bag", "index", "index_select", "gather", "scatter", "scatter_"}

@@ -25,9 +25,9 @@ import numpy as np
 import torch
 
 from decentral.installed import is_user_file
+from decentral.training.devices.mixed_devices import OnInputDevice
 from decentral.training.inspection.tracing import Storage, storage_of
-from decentral.training.mixed_devices import OnInputDevice
-from decentral.training.user_generators import (
+from decentral.training.randomness.user_generators import (
     Generator,
     get_state,
     has_private_state,

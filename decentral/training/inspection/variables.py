@@ -21,7 +21,7 @@ from decentral.training.flat_model import (
 from decentral.training.inspection.buffers import Observation
 from decentral.training.inspection.python_state import Variable, fingerprint
 from decentral.training.inspection.steps import BATCH_SIZE_PERIOD, Steps
-from decentral.training.rng_state import RngScope
+from decentral.training.randomness.rng_state import RngScope
 
 Hook: TypeAlias = Callable[[], None]
 

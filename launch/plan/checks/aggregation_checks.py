@@ -9,7 +9,7 @@ from decentral.launch.experiment.algorithm_traits import AlgorithmTraits
 from decentral.launch.experiment.run import JobSpec
 from decentral.launch.experiment.schema import Arm
 from decentral.training.interfaces import Task
-from decentral.training.optimizer_state import StateExchangingTask
+from decentral.training.optimization.optimizer_state import StateExchangingTask
 
 
 def find_optimizer_state_problems(arm: Arm, traits: AlgorithmTraits, task: Task) -> Iterator[str]:

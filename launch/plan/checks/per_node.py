@@ -18,7 +18,7 @@ from decentral.launch.trainers.sample_selection import (
     partition_samples,
     select_evaluation_samples,
 )
-from decentral.training.optimizers import get_schedule
+from decentral.training.optimization.optimizers import get_schedule
 
 _ABSOLUTE_SCHEDULES = ("OneCycleLR", "CyclicLR")
 """The schedulers of torch that take their learning rates from their own settings."""

@@ -31,7 +31,7 @@ from decentral.notes import Note
 from decentral.training.activations import Activations
 from decentral.training.engines.batched import MAX_BATCHED_MODELS
 from decentral.training.interfaces import FLOAT_BYTES, LoadedTask
-from decentral.training.optimizers import count_state_tensors
+from decentral.training.optimization.optimizers import count_state_tensors
 from decentral.training.task_operations import operations_of
 
 _MAX_MEASURED_BYTES = 10**9

@@ -434,7 +434,10 @@ def test_resume_keeps_the_training_engine(tmp_path: Path, monkeypatch: pytest.Mo
 
     compiled_run = run_in("usual")
     with monkeypatch.context() as patch:
-        for module_name in ("decentral.training.optimizers", "decentral.launch.trainers.fingerprint"):
+        for module_name in (
+            "decentral.training.optimization.optimizers",
+            "decentral.launch.trainers.fingerprint",
+        ):
             patch.setattr(f"{module_name}.unsupported_cpu_reason", lambda: "a processor of old")
         torch_run = run_in("by_torch")
         with pytest.raises(PreflightError, match="steps, which are not available for a processor of old"):

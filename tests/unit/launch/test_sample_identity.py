@@ -21,7 +21,7 @@ from decentral.launch.plan.advice import sample_notes
 from decentral.launch.plan.study import build_study, load_study_file
 from decentral.launch.run_folder.folder import RunFolder
 from decentral.launch.trainers.sample_selection import partition_samples, select_validation_samples
-from decentral.training.rng_state import RngScope
+from decentral.training.randomness.rng_state import RngScope
 from tests.support.harness import list_note_texts, write_and_load_experiment
 
 pytestmark = pytest.mark.slow

@@ -21,7 +21,7 @@ from decentral.training.codegen.module_step import compile_training_step
 from decentral.training.engines.batched import BatchedLearner
 from decentral.training.engines.compiled import CompiledLearner
 from decentral.training.interfaces import LoadedTask, Sgd, Task, TorchClass, outline, size_of
-from decentral.training.optimizer_state import with_exchanged_state
+from decentral.training.optimization.optimizer_state import with_exchanged_state
 from decentral.training.torch_task import LoadedTorchTask
 from tests.support.paths import ROOT
 

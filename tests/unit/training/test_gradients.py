@@ -14,7 +14,7 @@ from decentral import FloatArray, aligned_zeros
 from decentral.seeding import Seeds
 from decentral.tasks.movielens import LoadedMovieLens, Ratings
 from decentral.training.interfaces import Sgd, TorchClass
-from decentral.training.optimizer_state import with_exchanged_state
+from decentral.training.optimization.optimizer_state import with_exchanged_state
 from tests.support import gradient_models
 from tests.support.gradient_models import INPUTS, MODELS, TARGETS
 

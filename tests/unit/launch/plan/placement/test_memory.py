@@ -27,7 +27,7 @@ from decentral.launch.plan.placement.memory_plan import measure_footprints
 from decentral.tasks._resnet import RESNETS
 from decentral.training.activations import measure_activations
 from decentral.training.interfaces import Sgd, TorchClass
-from decentral.training.optimizers import count_state_tensors
+from decentral.training.optimization.optimizers import count_state_tensors
 from tests.support.harness import make_algorithm_arm, run_for_outcome
 
 VECTOR = "tests.support.vector_task:Vector"

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.random import mtrand
 
 from decentral import AnyArray
-from decentral.training.user_generators import Generator, get_state, set_state
+from decentral.training.randomness.user_generators import Generator, get_state, set_state
 
 if TYPE_CHECKING:
     import torch

@@ -5,7 +5,7 @@ import warnings
 import pytest
 import torch
 
-from decentral.training import usable_gpus
+from decentral.training.devices import usable_gpus
 
 TOO_OLD = "The NVIDIA driver on your system is too old (found version 12040)"
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from decentral import AnyArray, IntArray
 from decentral.training.batches import DataSplit
-from decentral.training.gpu import has_room
+from decentral.training.devices.gpu import has_room
 
 if TYPE_CHECKING:
     import torch

@@ -32,7 +32,7 @@ from decentral.training.interfaces import (
     Task,
     outline,
 )
-from decentral.training.optimizers import StateSpec, find_state_specs
+from decentral.training.optimization.optimizers import StateSpec, find_state_specs
 
 
 class ExchangedStateTensor(NamedTuple):

@@ -230,7 +230,7 @@ def _instantiate(kind: Kind, key: str, requested: TorchClass, target: Any, **fix
     name, settings = requested
     factory = find_factory(kind, name, key)
     if name == "SGD" and not settings.get("differentiable"):
-        from decentral.training.plain_sgd import SGD
+        from decentral.training.optimization.plain_sgd import SGD
 
         factory = SGD
     arguments = list(read_parameters(factory).values())

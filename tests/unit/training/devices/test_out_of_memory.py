@@ -11,7 +11,7 @@ import pytest
 from decentral.errors import RunFailed
 from decentral.launch.process.failure import summarize_error
 from decentral.tasks.images import Digits
-from decentral.training.gpu import explain_gpu_memory, start_gpu
+from decentral.training.devices.gpu import explain_gpu_memory, start_gpu
 from decentral.training.interfaces import Sgd
 
 
@@ -45,8 +45,8 @@ def test_only_a_full_gpu_gets_advice(message: str, raised: type[Exception]) -> N
 def test_a_full_gpu_is_named(visible: str | None, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     error = RuntimeError("CUDA error: out of memory")
     variables = {} if visible is None else {"CUDA_VISIBLE_DEVICES": visible}
-    monkeypatch.setattr("decentral.training.gpu.os", Mock(environ=variables))
-    monkeypatch.setattr("decentral.training.gpu._current_gpu", None)
+    monkeypatch.setattr("decentral.training.devices.gpu.os", Mock(environ=variables))
+    monkeypatch.setattr("decentral.training.devices.gpu._current_gpu", None)
     monkeypatch.setitem(sys.modules, "torch", MagicMock(zeros=Mock(side_effect=error)))
     expected = f"{name} ran out of memory"
     with pytest.raises(RunFailed) as raised:

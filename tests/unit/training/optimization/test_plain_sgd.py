@@ -11,7 +11,7 @@ PROGRAM = """
 import sys
 import torch
 from decentral.training.interfaces import Sgd
-from decentral.training.optimizers import Optimizer
+from decentral.training.optimization.optimizers import Optimizer
 
 def train(create):
     x = torch.linspace(-1, 1, 100).requires_grad_()

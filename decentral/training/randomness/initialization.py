@@ -19,7 +19,7 @@ import torch
 
 from decentral import AnyArray, system
 from decentral.compiler.dispatch_mode import DispatchMode
-from decentral.training.portable_random import NORMAL_BLOCK, to_normal, to_uniform
+from decentral.training.randomness.portable_random import NORMAL_BLOCK, to_normal, to_uniform
 
 _UNIFORM = {"aten::uniform_"}
 _NORMAL = {"aten::normal_", "aten::normal", "aten::randn", "aten::randn_like"}

@@ -28,8 +28,8 @@ import numpy as np
 from decentral import AnyArray
 from decentral.errors import ConfigError, format_problem
 from decentral.training.interfaces import TorchClass
-from decentral.training.optimizer_classes import create_optimizer, find_factory
-from decentral.training.rng_state import RngScope
+from decentral.training.optimization.optimizer_classes import create_optimizer, find_factory
+from decentral.training.randomness.rng_state import RngScope
 
 if TYPE_CHECKING:
     import torch

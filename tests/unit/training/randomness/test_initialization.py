@@ -14,10 +14,14 @@ import numpy as np
 import pytest
 import torch
 
-from decentral.training import initialization
-from decentral.training.initialization import ReferenceRounding, is_reference_platform, reference_rounding
-from decentral.training.portable_random import fused_multiply_add, to_normal, to_uniform
-from decentral.training.rng_state import RngScope
+from decentral.training.randomness import initialization
+from decentral.training.randomness.initialization import (
+    ReferenceRounding,
+    is_reference_platform,
+    reference_rounding,
+)
+from decentral.training.randomness.portable_random import fused_multiply_add, to_normal, to_uniform
+from decentral.training.randomness.rng_state import RngScope
 from tests.support.initial_weights import EXPECTED, build_model, hash_initial_weights
 
 on_the_reference = pytest.mark.skipif(

@@ -21,9 +21,9 @@ import numpy as np
 from decentral import AnyArray
 from decentral.compiler.cpu_support import unsupported_cpu_reason
 from decentral.errors import ConfigError, format_problem
-from decentral.training.custom_optimizer import CustomOptimizer
 from decentral.training.interfaces import Sgd, TorchClass
-from decentral.training.optimizer_classes import (
+from decentral.training.optimization.custom_optimizer import CustomOptimizer
+from decentral.training.optimization.optimizer_classes import (
     create_optimizer,
     create_scheduler,
     describe_error,
@@ -32,7 +32,7 @@ from decentral.training.optimizer_classes import (
     list_parts,
     supported_classes,
 )
-from decentral.training.rng_state import RngScope
+from decentral.training.randomness.rng_state import RngScope
 
 if TYPE_CHECKING:
     import torch

@@ -14,9 +14,9 @@ from torch import nn
 from decentral import task
 from decentral.errors import ConfigError
 from decentral.training.interfaces import Sgd, TorchClass, size_of
-from decentral.training.optimizer_state import with_exchanged_state
-from decentral.training.optimizers import Schedule, check_optimizer
-from decentral.training.rng_state import derive_seed
+from decentral.training.optimization.optimizer_state import with_exchanged_state
+from decentral.training.optimization.optimizers import Schedule, check_optimizer
+from decentral.training.randomness.rng_state import derive_seed
 
 STEPS = 10
 

@@ -24,7 +24,7 @@ from decentral.launch.plan.compose import compose_job
 from decentral.launch.plan.engine_choice import choose_engines
 from decentral.launch.user_code.user_modules import named_modules
 from decentral.training.interfaces import Sgd, TorchClass
-from decentral.training.optimizers import Optimizer, check_optimizer, get_schedule
+from decentral.training.optimization.optimizers import Optimizer, check_optimizer, get_schedule
 from tests.support import custom_training as user
 from tests.support.custom_training import MODULE, NODES, make_arm, train_with_torch
 from tests.support.harness import QUADRATIC, run, write_and_load_experiment

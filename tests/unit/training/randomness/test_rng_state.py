@@ -14,7 +14,7 @@ from decentral.launch.run_folder.folder import JobFolder
 from decentral.seeding import Seeds
 from decentral.training.flat_model import FlatModel
 from decentral.training.interfaces import Sgd
-from decentral.training.rng_state import RngScope
+from decentral.training.randomness.rng_state import RngScope
 from decentral.training.torch_task import LoadedTorchTask
 from tests.support.dropout_task import SHAPES, Dropping, network
 from tests.support.harness import arm, run

@@ -1,0 +1,1 @@
+"""Where and how torch computes: GPUs, CPU threads, precision and deterministic kernels."""
