@@ -17,9 +17,10 @@ from decentral.launch.experiment.reference import KeyDoc, component_docs, table_
 from decentral.launch.experiment.schema import COMPONENT_KEYS, Kind
 
 DOCS = Path(__file__).resolve().parent
+API_CONTENTS = tomllib.loads((DOCS / "api.toml").read_text(encoding="utf-8"))
 FOOTER = "<!-- docs/generate.py writes this page. To change it, edit the docstrings and run that script. -->"
-CREATED_BY_DECENTRAL = ("Node", "OutQueue", "InQueue", "Fragments")
-"""The classes whose constructors users never call."""
+CREATED_BY_DECENTRAL = ("Node", "OutQueue", "InQueue", "Fragments", "FedAvg", "ServerLink")
+"""The classes whose constructors users never call. keys.md describes the settings of the last two."""
 MIN_SHARING_COMPONENTS = 3
 TOP_LEVEL_TITLES = ("The file", "Keys of an arm")
 KIND_TITLES: dict[Kind, str] = {"algorithm": "Algorithms", "topology": "Topologies", "network": "Networks"}
@@ -105,9 +106,9 @@ def render_api() -> str:
         "This page describes the classes and functions for [a custom algorithm](../guides/own-algorithm.md), "
         "graph or [task](../guides/own-model.md). To run experiments from Python, see "
         "[Use decentral from Python](../guides/python.md). Names that the manual does not describe are "
-        "internal.",
+        "internal. Your code does not need the arguments and attributes that are listed as *internal*.",
     ]
-    for section in tomllib.loads((DOCS / "api.toml").read_text(encoding="utf-8"))["section"]:
+    for section in API_CONTENTS["section"]:
         text += [f"## {section['title']}", section["text"]]
         for name, members in section["objects"].items():
             owner = _parse_definition(name)
@@ -141,12 +142,12 @@ def _render_with_members(name: str) -> Iterator[str]:
 
 
 def _render_object(definition: griffe.Object | griffe.Alias) -> Iterator[str]:
-    """Yield the signature and the paragraphs of the docstring."""
+    """Yield the signature, the paragraphs of the docstring, and a line with the internal names."""
     if definition.docstring is None:
         raise SystemExit(f"{definition.path} is listed in api.toml, so it needs a docstring")
+    internal = API_CONTENTS["internal"].get(definition.path.partition(".")[2], [])
     if isinstance(definition, griffe.Function):
-        signature = re.sub(r"\(self(, )?", "(", definition.signature(return_type=True))
-        yield f"`{signature}`"
+        yield f"`{_format_signature(definition, internal)}`"
     for section in definition.docstring.parse(warnings=False):
         kind = section.kind.value
         if kind == "text":
@@ -157,8 +158,19 @@ def _render_object(definition: griffe.Object | griffe.Alias) -> Iterator[str]:
             lines = " ".join(item.description for item in section.value)
             yield f"**{kind.capitalize()}:** {_escape_markdown(lines)}"
         elif kind != "parameters" or definition.name not in CREATED_BY_DECENTRAL:
-            yield f"**{kind.capitalize()}:**"
-            yield "\n".join(map(_render_item, section.value))
+            items = [item for item in section.value if getattr(item, "name", None) not in internal]
+            if items:
+                yield f"**{kind.capitalize()}:**"
+                yield "\n".join(map(_render_item, items))
+    if internal:
+        yield "*Internal:* " + ", ".join(f"`{name}`" for name in internal) + "."
+
+
+def _format_signature(function: griffe.Function, internal: list[str]) -> str:
+    """Return the signature of ``function`` without ``self`` and without the ``internal`` arguments."""
+    shown = [parameter for parameter in function.parameters if parameter.name not in ("self", *internal)]
+    public = griffe.Function(function.name, parameters=griffe.Parameters(*shown), returns=function.returns)
+    return public.signature(return_type=True)
 
 
 def _render_item(item: griffe.DocstringElement) -> str:

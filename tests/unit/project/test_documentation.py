@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import ast
 import importlib
+import inspect
 import json
 import os
 import pickle
+import pkgutil
 import re
 import runpy
 import sys
@@ -142,6 +144,26 @@ def test_the_generated_reference_is_current() -> None:
     for path, text in runpy.run_path(str(ROOT / "docs" / "generate.py"))["render_pages"]().items():
         is_current = path.read_text(encoding="utf-8") == text
         assert is_current, f"{path.name} is out of date; run python docs/generate.py"
+
+
+def test_internal_names_are_only_listed_in_the_api_reference() -> None:
+    page = (ROOT / "docs/reference/api.md").read_text(encoding="utf-8")
+    contents = tomllib.loads((ROOT / "docs/api.toml").read_text(encoding="utf-8"))
+    places = [
+        f"{place}{suffix}"
+        for section in contents["section"]
+        for place, members in section["objects"].items()
+        for suffix in ("", *(f".{member}" for member in members))
+    ]
+    for owner, names in contents["internal"].items():
+        (place,) = (place for place in places if place.endswith(f".{owner}"))
+        source = inspect.getsource(pkgutil.resolve_name(place))
+        (entry,) = re.findall(rf"^#+ `(?:[\w.]+\.)?{owner}`\n(.*?)^#", page, re.DOTALL | re.MULTILINE)
+        description, listed = entry.split("*Internal:*")
+        for name in names:
+            assert f" {name}: " in source, f"{owner} no longer has {name}; update docs/api.toml"
+            assert f"`{name}`" in listed
+            assert not re.search(rf"`{name}`|\b{name}:", description), f"{owner} describes {name}"
 
 
 # Variables that the examples assume to exist: a graph, a matrix and a partition of the samples.
