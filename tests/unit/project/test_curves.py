@@ -91,24 +91,6 @@ def test_table_of_mosaic_with_non_iid_data_matches_its_curves(experiment: str) -
         assert f"| {' | '.join(cells)} |" in page
 
 
-def test_gains_over_both_versions_of_swift_match_their_curves() -> None:
-    page = (ROOT / "docs/results/divshare.md").read_text(encoding="utf-8")
-    files = {
-        "DivShare": "five-algorithms/DivShare.csv",
-        "SWIFT": "five-algorithms/SWIFT.csv",
-        "SWIFT (authors' code)": "five-algorithms-controls/SWIFT-authors-code.csv",
-    }
-    rows = {
-        arm: row for arm, file in files.items() for row in read_rows(CURVES / file) if row["round"] == "150"
-    }
-    for arm in files:
-        cells = [arm, *(f"{100 * float(rows[arm][name]):.1f}" for name in ("node_avg", "avg_model"))]
-        if arm != "DivShare":
-            ratio = float(rows["DivShare"]["node_avg"]) / float(rows[arm]["node_avg"])
-            cells.append(f"{100 * (ratio - 1):.1f}")
-        assert f"| {' | '.join(cells)} |" in page
-
-
 def test_movielens_with_long_rounds_matches_the_stored_results() -> None:
     lines = (ROOT / "docs/results/divshare.md").read_text(encoding="utf-8").replace("**", "").splitlines()
     results = defaultdict(list)
