@@ -8,7 +8,6 @@ import re
 import tomllib
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from itertools import islice
 from pathlib import Path
 
 import griffe
@@ -22,7 +21,6 @@ FOOTER = "<!-- docs/generate.py writes this page. To change it, edit the docstri
 CREATED_BY_DECENTRAL = ("Node", "OutQueue", "InQueue", "Fragments", "FedAvg", "ServerLink")
 """The classes whose constructors users never call. keys.md describes the settings of the last two."""
 MIN_SHARING_COMPONENTS = 3
-TOP_LEVEL_TITLES = ("The file", "Keys of an arm")
 KIND_TITLES: dict[Kind, str] = {"algorithm": "Algorithms", "topology": "Topologies", "network": "Networks"}
 KIND_TITLES |= {"mobility": "Mobility models", "task": "Datasets and models", "partition": "Partitions"}
 
@@ -41,36 +39,53 @@ def render_keys() -> str:
         "`decentral validate my.toml`, which reports mistakes and says how to fix them.",
         "`[sweep]`, `[tune]` and the keys in the first table apply to the whole experiment. You can set any "
         "other key for all arms, or inside an `[[arm]]` table for that arm only.",
+        "To change the settings of an algorithm, a topology or another named component, use a table, as in "
+        '`topology = { name = "regular", degree = 4 }`.',
         "A custom task also has the keys `data.exchange` and `data.buffers`, which decide "
         "[which parameters are exchanged](../guides/personalization.md#which-parameters-are-exchanged).",
     ]
-    for title, table in zip(TOP_LEVEL_TITLES, table_docs(), strict=False):
-        text += [f"## {title}", *_render_key_table(table.keys)]
-    for table in islice(table_docs(), len(TOP_LEVEL_TITLES), None):
+    file, arm, *tables = table_docs()
+    paths = {table.path for table in tables}
+    links = [
+        f"[`{key.name}`](#{key.name})" + (" (required)" if key.default == "required" else "")
+        for key in arm.keys
+        if key.name in paths
+    ]
+    text += ["## The file", *_render_key_table(file.keys)]
+    text += ["## Keys of an arm", *_render_key_table(key for key in arm.keys if key.name not in paths)]
+    text += [f"An arm also has these tables: {', '.join(links)}."]
+    for table in tables:
         text += [f"## [{table.path}]", _escape_markdown(table.description), *_render_key_table(table.keys)]
     for kind, title in KIND_TITLES.items():
-        text += [
-            f"## {title}",
-            f"Set `{COMPONENT_KEYS[kind]}` to one of the names below. To change its settings, "
-            "use a table that contains the `name` and the settings.",
-        ]
+        text += [f"## {title}", f"Set `{COMPONENT_KEYS[kind]}` to one of the names below."]
         text += _render_components(kind)
     return "\n\n".join(text)
 
 
 def _render_components(kind: Kind) -> Iterator[str]:
-    """Yield the paragraphs for all components of a kind. Keys that many of them share are described once."""
+    """Yield the paragraphs for all components of a kind. Optional keys that they share are described once."""
     tables = list(component_docs(kind))
     counts = Counter(key for table in tables for key in table.keys)
     shared: dict[str, KeyDoc] = {}
     for key, count in counts.most_common():
         if count >= MIN_SHARING_COMPONENTS:
             shared.setdefault(key.name, key)
+    described_by: dict[KeyDoc, str | None] = {}
     for table in tables:
         yield f"### {kind.capitalize()} `{table.component}`"
         yield _escape_markdown(table.description)
-        yield from _render_key_table(key for key in table.keys if key not in shared.values())
-        if names := [f"`{key.name}`" for key in table.keys if key in shared.values()]:
+        own = [key for key in table.keys if key not in shared.values()]
+        yield from _render_key_table(key for key in own if key not in described_by)
+        for other in dict.fromkeys(described_by[key] for key in own if key in described_by):
+            repeated = ", ".join(f"`{key.name}`" for key in own if described_by.get(key) == other)
+            yield f"Settings as for [`{other}`](#{kind}-{other}): {repeated}."
+        for key in own:
+            if key.default != "required":
+                described_by.setdefault(key, table.component)
+        names = [f"`{key.name}`" for key in table.keys if key in shared.values()]
+        if len(names) == len(shared) > 1:
+            yield f"All [common settings](#common-{kind}-settings) apply."
+        elif names:
             yield f"[Common settings](#common-{kind}-settings): {', '.join(names)}."
     if shared:
         yield f"### Common {kind} settings"
