@@ -86,8 +86,8 @@ def test_table_of_mosaic_with_non_iid_data_matches_its_curves(experiment: str) -
     folder = CURVES / experiment
     for arm, source in json.loads((folder / "sources.json").read_text(encoding="utf-8")).items():
         last = read_rows(folder / source["file"])[-1]
-        cells = [arm, "Yes" if source["finished"] else "No", last["round"], f"{int(last['samples']):,}"]
-        cells += [f"{100 * float(last[name]):.1f}" for name in ("node_avg", "node_std", "avg_model")]
+        assert (source["finished"], last["round"], last["samples"]) == (True, "150", "10000")
+        cells = [arm, *(f"{100 * float(last[name]):.1f}" for name in ("node_avg", "node_std", "avg_model"))]
         assert f"| {' | '.join(cells)} |" in page
 
 
