@@ -28,6 +28,66 @@ class DecentralError(Exception):
     run_folder: Path | None = None
 
 
+class Problem(str):
+    """A message of the form ``key = value: cause; advice``, which also keeps its parts as attributes.
+
+    Code that depends on a message reads these attributes, so that the message can be reworded safely.
+    ``value`` is the value as the message shows it, or None if the message has none.
+    """
+
+    key: str
+    value: str | None
+    cause: str
+    advice: str
+
+    @classmethod
+    def create(cls, text: str, key: str, value: str | None, cause: str, advice: str) -> Problem:
+        """Return the message ``text`` with the given parts."""
+        problem = cls(text)
+        vars(problem).update(key=key, value=value, cause=cause, advice=advice)
+        return problem
+
+    @classmethod
+    def of(cls, text: str) -> Problem:
+        """Return ``text`` with its parts. A plain string, which a user's component may raise, is split."""
+        if isinstance(text, Problem):
+            return text
+        subject, _, rest = text.partition(": ")
+        key, equals, value = subject.partition(" = ")
+        advice = text.partition("; ")[2]
+        return cls.create(text, key, value if equals else None, rest.partition("; ")[0], advice)
+
+    def with_text(self, text: str) -> Problem:
+        """Return the message ``text`` with the parts of this problem."""
+        return self.create(text, self.key, self.value, self.cause, self.advice)
+
+    def in_arm(self, arm: str) -> Problem:
+        """Return the same problem with the prefix ``arm``, such as ``arm "NAME"``."""
+        return self.with_text(f"{arm}: {self}")
+
+    def under(self, key: str, value: str | None = None) -> Problem:
+        """Return this problem as the cause of a problem with the setting ``key``."""
+        subject = key if value is None else f"{key} = {value}"
+        return self.create(f"{subject}: {self}", key, value, self.without_advice(), self.advice)
+
+    def without_advice(self) -> str:
+        """Return the message up to its advice."""
+        return self.removesuffix(f"; {self.advice}")
+
+
+class Suggestion(str):
+    """The advice ``did you mean NAME?``, which also keeps the suggested ``name``."""
+
+    name: str
+
+    @classmethod
+    def of(cls, name: str) -> Suggestion:
+        """Return the advice to write ``name``."""
+        suggestion = cls(f"did you mean {name}?")
+        suggestion.name = name
+        return suggestion
+
+
 class ConfigError(DecentralError):
     """The experiment file, a flag or a hyperparameter is invalid. Nothing has been started.
 
@@ -38,7 +98,7 @@ class ConfigError(DecentralError):
     exit_code = 2
 
     def __init__(self, problems: str | Sequence[str]) -> None:
-        self.problems = (problems,) if isinstance(problems, str) else tuple(problems)
+        self.problems = tuple(map(Problem.of, [problems] if isinstance(problems, str) else problems))
         super().__init__("\n".join(self.problems))
 
 
@@ -167,12 +227,13 @@ def format_toml_value(value: object) -> str:
     return text if keep_whole else text[: _MAX_VALUE_LENGTH - 3] + "..."
 
 
-def format_problem(key: str, value: object, problem: str, hint: str) -> str:
+def format_problem(key: str, value: object, problem: str, hint: str) -> Problem:
     """Format a problem with a setting as ``key = value: problem; hint``.
 
     A ``value`` of None is shown as ``(not set)``.
     """
-    return f"{key} = {format_toml_value(value)}: {problem}; {hint}"
+    shown = format_toml_value(value)
+    return Problem.create(f"{key} = {shown}: {problem}; {hint}", key, shown, problem, hint)
 
 
 @contextmanager
@@ -185,7 +246,7 @@ def prefix_config_errors(key: str, path: object) -> Iterator[None]:
         yield
     except ConfigError as error:
         text = json.dumps(str(path), ensure_ascii=False)
-        raise type(error)([f"{key} = {text}: {problem}" for problem in error.problems]) from error
+        raise type(error)([problem.under(key, text) for problem in error.problems]) from error
 
 
 def suggest_choice(word: object, known: Iterable[str]) -> str:
@@ -194,7 +255,7 @@ def suggest_choice(word: object, known: Iterable[str]) -> str:
     lower = {name.lower(): name for name in known}
     matches = difflib.get_close_matches(word.lower(), lower, n=1) if isinstance(word, str) else []
     if matches:
-        return f"did you mean {lower[matches[0]]}?"
+        return Suggestion.of(lower[matches[0]])
     return f"use one of {', '.join(known)}" if known else "remove it"
 
 
@@ -228,7 +289,9 @@ def merge_arm_problems(problems: Mapping[str, Sequence[str]]) -> list[str]:
     """
     shared = set.intersection(*map(set, problems.values())) if problems else set()
     merged = [
-        problem if problem in shared else f"{arm}: {problem}" for arm in problems for problem in problems[arm]
+        problem if problem in shared else Problem.of(problem).in_arm(arm)
+        for arm in problems
+        for problem in problems[arm]
     ]
     return list(dict.fromkeys(merged))
 

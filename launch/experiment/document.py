@@ -19,6 +19,8 @@ from pydantic_core import ErrorDetails
 
 from decentral.errors import (
     ConfigError,
+    Problem,
+    Suggestion,
     format_key_path,
     format_problem,
     format_toml_value,
@@ -256,17 +258,16 @@ def format_validation_error(
         _, texts, previous_advice = problems_by_key.setdefault(key, (value, [], advice))
         if expectation not in texts:  # each member of a union reports its own error
             texts.append(expectation.removeprefix("must be ") if texts else expectation)
-        problems_by_key[key] = value, texts, advice if advice.startswith("did") else previous_advice
+        problems_by_key[key] = value, texts, advice if isinstance(advice, Suggestion) else previous_advice
     for key in filter(got_list.get, got_list):
         value, texts, _ = problems_by_key[key]
         expectation = f"{' or '.join(texts)}, because all nodes have the same value"
         problems_by_key[key] = value, [expectation], _suggest_instead_of_list(key)
-    all_advice = {advice for _, _, advice in problems_by_key.values()}
+    suggested = {advice.name for _, _, advice in problems_by_key.values() if isinstance(advice, Suggestion)}
     return [
         format_problem(key, value, " or ".join(texts), advice)
         for key, (value, texts, advice) in problems_by_key.items()
-        if value is not None
-        or f"did you mean {key}?" not in all_advice  # A misspelled key is not also missing.
+        if value is not None or key not in suggested  # A misspelled key is not also missing.
     ]
 
 
@@ -353,7 +354,7 @@ def _suggest_fix(detail: ErrorDetails, key: str, fields: Mapping[str, FieldInfo]
     """Return advice for fixing a validation error: the closest valid option, or an example value."""
     kind, value = detail["type"], detail["input"]
     options = re.findall(r"'([^']*)'", detail["ctx"]["expected"]) if kind == "literal_error" else []
-    if (suggestion := suggest_choice(value, options)).startswith("did"):
+    if isinstance(suggestion := suggest_choice(value, options), Suggestion):
         return suggestion
     if isinstance(value, str) and kind.endswith("_type") and re.fullmatch(r"-?[\d.]+|true|false", value):
         return f"remove the quotes: {value}"
@@ -378,13 +379,13 @@ def _suggest_key(key: str, fields: Iterable[str], *, everywhere: bool) -> str:
     valid keys of the table that contains ``key``.
     """
     if (existing := _RENAMED_KEYS.get(re.sub(r"\[\d+\]", "", key))) is not None:
-        return f"did you mean {existing}?"
+        return Suggestion.of(existing)
     table, _, name = key.rpartition(".")
     siblings = [path for path in fields if path.rpartition(".")[0] == table]
     for paths, cutoff in ((siblings, 0.65), (fields if everywhere else (), 0.85)):
         paths_by_name = {path.rpartition(".")[2]: path for path in paths}
         for match in difflib.get_close_matches(name, paths_by_name, n=1, cutoff=cutoff):
-            return f"did you mean {paths_by_name[match]}?"
+            return Suggestion.of(paths_by_name[match])
     return suggest_choice(None, siblings)
 
 
@@ -559,7 +560,7 @@ def _build_draft(
         Header, {key: top[key] for key in Header.model_fields if key in top}
     )
     problems += header_problems
-    if header is None and any(text.startswith("sweep") for text in problems):
+    if header is None and any(Problem.of(text).key.startswith("sweep") for text in problems):
         raise ConfigError(problems)  # the invalid sweep may hold keys that the arms lack
     arm_tables = _arm_tables(document.get("arm", []), problems) or [{"name": _default_arm_name(top)}]
     seeds = (1,) if header is None else header.seeds
@@ -787,7 +788,7 @@ def _read_own_sweep(label: str, table: Table, problems: Sequence[str]) -> Table:
         advice = "correct the key, or move it to the top-level [sweep] so that all arms run in each scenario"
         errors.append(format_problem(format_key_path("sweep", line), sweep[line], expectation, advice))
     if errors:
-        raise ConfigError([*problems, *(f"{label}: {text}" for text in errors)])
+        raise ConfigError([*problems, *(Problem.of(text).in_arm(label) for text in errors)])
     return sweep
 
 
@@ -919,7 +920,7 @@ def _apply_arm_overrides(tables: list[Table], changes: list[Override], problems:
 def validate_arm(table: Table) -> tuple[Arm | None, list[str]]:
     """Validate an arm's table and return ``(arm, [])``, or ``(None, problems)`` if it is invalid."""
     arm, problems = validate_table(Arm, table, known=Header.model_fields.keys() | {"arm"})
-    return arm, [f"arm.{text}" if text.startswith("name = ") else text for text in problems]
+    return arm, [f"arm.{text}" if Problem.of(text).key == "name" else text for text in problems]
 
 
 def find_duplicate_names(arms: Sequence[Arm]) -> list[str]:

@@ -30,7 +30,7 @@ from pydantic.errors import PydanticSchemaGenerationError, PydanticUserError
 
 import decentral.tasks
 from decentral import nodes, topologies
-from decentral.errors import ConfigError, format_key_path, format_problem, suggest_choice
+from decentral.errors import ConfigError, Problem, format_key_path, format_problem, suggest_choice
 from decentral.files.text import NamesFile
 from decentral.launch.experiment.document import format_validation_error
 from decentral.launch.experiment.schema import COMPONENT_KEYS, Component, DataSettings, Kind
@@ -466,4 +466,6 @@ def prefix_problem(path: str, text: str) -> str:
 
     A message that already starts with a setting, as in ``train.lr = -1: ...``, is returned unchanged.
     """
-    return text if re.match(r"[a-z_.]+ = ", text) else f"{path}: {text}"
+    problem = Problem.of(text)
+    names_setting = problem.value is not None and re.fullmatch(r"[a-z_.]+", problem.key)
+    return problem if names_setting else problem.under(path)

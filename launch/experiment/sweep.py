@@ -320,7 +320,7 @@ def _find_unused_own_keys(draft: Draft) -> Iterator[str]:
             if not any(_applies_to(arm, key, line, sweep[line]) for key in split_sweep_keys(line)):
                 path = format_key_path("sweep", line)
                 problem = format_problem(path, sweep[line], "this arm does not use this key", "remove it")
-                yield f'arm "{arm.name}": {problem}'
+                yield problem.in_arm(f'arm "{arm.name}"')
 
 
 def _find_tuning_problems(draft: Draft) -> Iterator[str]:

@@ -9,7 +9,14 @@ from functools import partial
 from itertools import chain
 from typing import TypeVar
 
-from decentral.errors import ConfigError, DecentralError, format_key_path, format_problem, merge_arm_problems
+from decentral.errors import (
+    ConfigError,
+    DecentralError,
+    Problem,
+    format_key_path,
+    format_problem,
+    merge_arm_problems,
+)
 from decentral.launch.experiment.registry import custom_module_name, locate_error
 from decentral.launch.experiment.schema import COMPONENT_KEYS, Arm
 
@@ -53,7 +60,8 @@ def collect_seed_problems(checks: Mapping[int, Callable[[], object]]) -> list[st
     passed = ", ".join(str(seed) for seed in problems_by_seed if not problems_by_seed[seed])
     seeds = "seeds" if "," in failed else "seed"
     suffix = f" (this happens with {seeds} {failed}, but not with {passed})" if passed else ""
-    return [text + suffix for text in dict.fromkeys(chain(*problems_by_seed.values()))]
+    distinct = dict.fromkeys(chain(*problems_by_seed.values()))
+    return [Problem.of(text).with_text(text + suffix) for text in distinct]
 
 
 @contextmanager
@@ -74,13 +82,16 @@ def translate_user_errors(arms: Sequence[Arm]) -> Iterator[None]:
 
 def format_user_error(key: str, name: str, error: BaseException) -> str:
     """Format a problem message for an exception that the custom component ``name`` has raised."""
-    is_decentral_error = isinstance(error, DecentralError)
-    cause = str(error) if is_decentral_error else traceback.format_exception_only(error)[-1].strip()
+    if isinstance(error, DecentralError):
+        problems = error.problems if isinstance(error, ConfigError) else ()
+        problem = problems[0] if len(problems) == 1 else Problem.of(str(error))
+        message = f"your code failed in a trial run: {problem.without_advice()}"
+        advice = problem.advice
+    else:
+        message = f"your code failed in a trial run with {traceback.format_exception_only(error)[-1].strip()}"
+        advice = ""
+    message = message.removesuffix(".")
     location = locate_error(name, error)
-    cause, _, advice = cause.partition("; ") if is_decentral_error else (cause, "", "")
-    message = (
-        f"your code failed in a trial run{':' if is_decentral_error else ' with'} {cause.removesuffix('.')}"
-    )
     module = custom_module_name(name)
     advice = advice or (f"correct the Python module {module}" if module else "correct your code")
     return format_problem(

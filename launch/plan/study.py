@@ -202,7 +202,7 @@ def load_study_file(
     try:
         draft = read()
     except InvalidDraft as error:
-        problems = list(error.problems)
+        problems: list[str] = [*error.problems]
         names = [component.name for arm in error.arms for component in extract_components(arm).values()]
         collect_problems(problems, partial(make_importable, (), *folders, sweep=names, reload=reimport))
         if len(problems) == len(error.problems):  # Otherwise the user's modules cannot be imported.

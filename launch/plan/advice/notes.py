@@ -449,7 +449,9 @@ def _setting_warnings(arm: Arm, round_s: float) -> list[str]:
 
     ``round_s`` is the training time per round in seconds, or 0 if that time has not been measured yet.
     """
-    settings, warnings, name = arm.run, [], arm.algorithm.name
+    settings = arm.run
+    name = arm.algorithm.name
+    warnings: list[str] = []
     if arm.train.mode != "none" and arm.train.learning_rates == [0]:
         warnings.append(
             format_problem("train.lr", 0, "the models will not learn anything", "use for example 0.05")

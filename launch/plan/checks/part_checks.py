@@ -6,22 +6,26 @@ the problems that later stages would have reported, so that users can fix more o
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from pydantic import ValidationError
 
-from decentral.errors import ConfigError, format_key_path, merge_arm_problems, prefix_config_errors
+from decentral.errors import (
+    ConfigError,
+    Problem,
+    Suggestion,
+    format_key_path,
+    merge_arm_problems,
+    prefix_config_errors,
+)
 from decentral.files.text import read_file_bytes
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.document import Table, arm_labels
 from decentral.launch.experiment.schema import COMPONENT_KEYS, Component, DataSettings, Kind
 from decentral.launch.plan.compose import SharedCache
 from decentral.launch.plan.problems import collect_problems
-
-_ARM_PREFIX = re.compile(r'^arm (".*?"|\d+): ')
 
 
 def extract_components(arm: Table) -> dict[Kind, Component]:
@@ -64,23 +68,19 @@ def find_component_problems(
     """
     cache = SharedCache()
     needs_data = trained and not any(key.startswith(("data", "train.mode")) for key in swept)
-    reported_subjects = {_subject(text) for text in reported}
-    suggested_keys = {key for text in reported for key in re.findall(r"did you mean (\S+)\?", text)}
+    known = [*map(Problem.of, reported)]
+    reported_settings = {(problem.key, problem.value) for problem in known}
+    suggested_keys = {problem.advice.name for problem in known if isinstance(problem.advice, Suggestion)}
     problems_by_arm = {
         label: [
-            text
-            for text in _arm_problems(arm, cache, needs_data=needs_data)
-            if _subject(text) not in reported_subjects
-            and text.partition(" = ")[0] not in {*swept, *suggested_keys}
+            problem
+            for problem in map(Problem.of, _arm_problems(arm, cache, needs_data=needs_data))
+            if (problem.key, problem.value) not in reported_settings
+            if problem.value is None or problem.key not in {*swept, *suggested_keys}
         ]
         for label, arm in zip(arm_labels(arms), arms, strict=True)
     }
     return merge_arm_problems(problems_by_arm)
-
-
-def _subject(problem: str) -> str:
-    """Return the ``key = value`` at the start of a problem message."""
-    return _ARM_PREFIX.sub("", problem).partition(": ")[0]
 
 
 def _arm_problems(arm: Table, cache: SharedCache, *, needs_data: bool) -> Iterator[str]:
@@ -112,7 +112,8 @@ def _component_problems(kind: Kind, component: Component, needs_data: bool) -> l
     if isinstance(component, DataSettings) and needs_data and not problems and not component.has_custom_model:
         collect_problems(problems, lambda: registry.build(kind, component).check())
         return [
-            text if text.startswith("data: ") else registry.prefix_problem("data", text) for text in problems
+            problem if problem.key == "data" else registry.prefix_problem("data", problem)
+            for problem in map(Problem.of, problems)
         ]
     return problems
 
