@@ -46,6 +46,10 @@ class JobEntry(TypedDict, total=False):
     checkpoint: dict[str, Any] | None  # only in a resume's list of jobs: where the job has continued
 
 
+class ModuleChange(str):
+    """The warning that one of the user's modules has changed since a run started."""
+
+
 class SessionEntry(TypedDict, total=False):
     """What is recorded at the start of a run, and again at each resume."""
 
@@ -56,6 +60,7 @@ class SessionEntry(TypedDict, total=False):
     hosts: list[dict[str, Any]]
     jobs: list[JobEntry]
     warnings: list[str]  # what has changed since the start
+    module_changes: list[str]  # those of the warnings that concern the user's modules
     before_s: float  # the wall-clock time of the earlier sessions
 
 

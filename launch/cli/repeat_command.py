@@ -95,6 +95,8 @@ def _show_verdict(comparison: Comparison) -> None:
         ResultsDiffer: the results of a reproducible job differ.
         NotComparable: no such results differ, but some jobs cannot be compared.
     """
+    from decentral.launch.run_folder.setup_differences import CpuDifference
+
     counts, total = Counter(job.verdict for job in comparison.jobs), len(comparison.jobs)
     if total and counts["identical"] == total:
         echo(f"The results are identical: {total} of {total} jobs have the same models and logs.")
@@ -111,7 +113,7 @@ def _show_verdict(comparison: Comparison) -> None:
         echo(f"These jobs {cause}, which can change their results: {', '.join(names)}")
     has_unexplained_jobs = counts["different"] > sum(map(len, comparison.moved.values()))
     # Another CPU among the hosts explains only the jobs that it has run.
-    if has_unexplained_jobs and all(line.startswith("CPU: ") for line in comparison.setup):
+    if has_unexplained_jobs and all(isinstance(line, CpuDifference) for line in comparison.setup):
         jobs_text = "the other jobs that differ" if comparison.moved else "the jobs that differ"
         echo(
             f"No difference was found in the versions, the commit, the CPU or the data of {jobs_text}. Check "

@@ -12,6 +12,12 @@ from decentral.files.run_records import (
     list_jobs_with_hosts,
 )
 
+_CPU = "CPU"
+
+
+class CpuDifference(str):
+    """The sentence which says that two runs have used different CPUs."""
+
 
 def is_same_version(original: ManifestRecord, repetition: ManifestRecord) -> bool:
     """Return whether the same commit of decentral is known to have made two runs, given their manifests."""
@@ -24,12 +30,13 @@ def list_setup_differences(original: ManifestRecord, repetition: ManifestRecord)
     old, new = _collect_facts(original), _collect_facts(repetition)
     for name, values in old.items():
         if new.get(name, values) != values:
-            yield f"{name}: {' and '.join(sorted(values))} before, {' and '.join(sorted(new[name]))} now"
+            text = f"{name}: {' and '.join(sorted(values))} before, {' and '.join(sorted(new[name]))} now"
+            yield CpuDifference(text) if name == _CPU else text
     for side, manifest in (("original", original), ("repetition", repetition)):
         if any((session.get("git") or {}).get("dirty") for session in _list_sessions(manifest)):
             yield f"decentral had uncommitted changes in the {side}"
-        warnings = [text for session in manifest.get("resumed", ()) for text in session.get("warnings", ())]
-        for warning in dict.fromkeys(text for text in warnings if text.startswith("module ")):
+        warnings = [text for session in manifest.get("resumed", ()) for text in _list_module_changes(session)]
+        for warning in dict.fromkeys(warnings):
             yield f"when the {side} was resumed: {warning}"
     yield from (repetition.get("repeats") or {}).get("warnings", ())
 
@@ -70,6 +77,12 @@ def list_rounding_pairs(manifest: ManifestRecord) -> list[tuple[str, str]]:
     return re.findall(r"^hosts (.+) and (.+) round differently", "\n".join(manifest.get("notes", ())), re.M)
 
 
+def _list_module_changes(session: SessionEntry) -> list[str]:
+    """Return a resume's warnings about edited modules. Before 0.6.0, only their wording marked them."""
+    old_style = [text for text in session.get("warnings", ()) if text.startswith("module ")]
+    return session.get("module_changes", old_style)
+
+
 def _list_sessions(manifest: ManifestRecord) -> list[SessionEntry]:
     """Return the records of a run's start and of each time that it was resumed."""
     return [manifest, *manifest.get("resumed", ())]
@@ -87,7 +100,7 @@ def _collect_facts(manifest: ManifestRecord) -> dict[str, set[str]]:
     for session in _list_sessions(manifest):
         add("commit of decentral", (session.get("git") or {}).get("commit", "unknown")[:10])
         for source in (session, *session.get("hosts", ()), {"versions": code.get("packages")}):
-            add("CPU", source.get("cpu"))
+            add(_CPU, source.get("cpu"))
             for package, version in (source.get("versions") or {}).items():
                 add(f"version of {package}", version)
     for job in manifest.get("jobs", ()):

@@ -49,6 +49,7 @@ MAX_OPENED_BYTES = 10 * 2**20
 """The largest total size of the copied files that the user's modules open themselves."""
 MAX_OPENED_FILES = 100
 """If the modules open more files than this in one folder, the files count as a dataset."""
+_MAY_HOLD_SECRET = "it may hold a secret"
 _SECRET = re.compile(
     r"secret|credential|passw|(?<![a-z])(token|auth|api.?keys?|keys?)(?![a-z])|netrc|id_(rsa|ed25519|ecdsa)"
     r"|\.(env|pem|p12|pfx)$",
@@ -212,7 +213,8 @@ class Inventory:
         listed = {Path(folder.path) for folder in self._find_data_folders({root, *self.roots.values()})}
         listed = {folder for folder in listed if folder.is_relative_to(root)}
         omitted += _describe_data_folders(listed, {*files}, omitted, {root}, root)
-        return sorted({each["place"] for each in omitted if "secret" not in each["reason"]} - {*self.roots})
+        places = {each["place"] for each in omitted if each["reason"] != _MAY_HOLD_SECRET}
+        return sorted(places - {*self.roots})
 
     def list_fixed_paths(self) -> list[str]:
         """Return the files and folders that the code has read at a place that does not move with the code.
@@ -459,7 +461,7 @@ def select_files(
             omitted.append(describe_omitted(group, "it is large", base))
             continue
         budget -= sizes[group]
-        omitted += [describe_omitted(path, "it may hold a secret", base) for path in secrets]
+        omitted += [describe_omitted(path, _MAY_HOLD_SECRET, base) for path in secrets]
         files |= {path: path.read_bytes() for path in members if path not in secrets}
     return files, omitted
 
@@ -477,7 +479,7 @@ def describe_omitted(path: Path, reason: str, base: Path | None = None) -> Omitt
         entry["place"] = path.relative_to(base).as_posix()
         with suppress(ValueError):  # the working folder is on another drive
             entry["relative"] = Path(os.path.relpath(path)).as_posix()
-    is_secret = "secret" in reason or _may_be_secret(path, Path(path.anchor))
+    is_secret = reason == _MAY_HOLD_SECRET or _may_be_secret(path, Path(path.anchor))
     if path.is_file() and path.stat().st_size <= MAX_OPENED_BYTES and not is_secret:
         entry["sha256"] = hashlib.sha256(path.read_bytes()).hexdigest()
     return entry

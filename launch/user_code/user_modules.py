@@ -22,6 +22,7 @@ from pathlib import Path
 from decentral.errors import ConfigError, PreflightError
 from decentral.files.run_records import (
     ManifestRecord,
+    ModuleChange,
     read_manifest,
 )
 from decentral.installed import is_installed
@@ -231,7 +232,7 @@ def find_changed_modules(manifest: ManifestRecord, user_modules: UserModules) ->
     """Return a message for each of the user's modules that has changed since the run started."""
     recorded = manifest.get("modules") or {}
     return [
-        f"module {module.name} in {module.root} has changed since the run started"
+        ModuleChange(f"module {module.name} in {module.root} has changed since the run started")
         for module in user_modules.modules
         if module.name in recorded
         and recorded[module.name].get("hash") != module.digest

@@ -13,7 +13,7 @@ from decentral.launch.cli.repeat_command import _show_verdict
 from decentral.launch.repeat import Comparison
 from decentral.launch.run_folder.comparison import JobComparison
 from decentral.launch.run_folder.folder import RunFolder
-from decentral.launch.run_folder.setup_differences import explain_moved_jobs
+from decentral.launch.run_folder.setup_differences import explain_moved_jobs, list_setup_differences
 from decentral.launch.session import _note_mixed_rounding
 
 CPUS = {"a": "Epyc", "b": "Epyc", "c": "Epyc", "x": "Xeon"}
@@ -74,15 +74,18 @@ def test_hosts_explain_a_difference_only_if_the_job_moved_between_unequal_ones(o
 
 
 @pytest.mark.parametrize(
-    ("moved", "setup", "suspects_code"),
+    ("moved", "change", "suspects_code"),
     [
-        (["A", "B"], [], False),
-        (["A"], [], True),
-        (["A"], ["CPU: Epyc and Xeon before, Epyc now"], True),
-        (["A"], ["version of torch: 2 before, 3 now"], False),
+        (["A", "B"], {}, False),
+        (["A"], {}, True),
+        (["A"], {"cpu": "Xeon"}, True),
+        (["A"], {"versions": {"torch": "3"}}, False),
     ],
 )
-def test_the_verdict_suspects_the_code_only_for_unexplained_jobs(capsys, moved, setup, suspects_code):
+def test_the_verdict_suspects_the_code_only_for_unexplained_jobs(capsys, moved, change, suspects_code):
+    original = {"cpu": "Epyc", "versions": {"torch": "2"}}
+    setup = [*list_setup_differences(original, original | change)]
+    assert len(setup) == len(change)
     jobs = [JobComparison(name, "different") for name in "AB"]
     with pytest.raises(ResultsDiffer):
         _show_verdict(Comparison(jobs, setup, {ROUNDING: moved}))

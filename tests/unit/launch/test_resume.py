@@ -17,6 +17,7 @@ import pytest
 from typer.testing import CliRunner
 
 from decentral.errors import ConfigError, Interrupted, PreflightError
+from decentral.files.run_records import ModuleChange
 from decentral.launch.cli import app
 from decentral.launch.executors import inline
 from decentral.launch.plan.study import load_study_file
@@ -317,6 +318,15 @@ def test_resume_resets_failed_jobs_to_waiting(interrupted_run: Path) -> None:
     assert [job["state"] for job in first] == ["done", "done", "waiting", "waiting"]
     assert [first[2][key] for key in ("cause", "wall_s", "stalls", "lost")] == [None, None, [], []]
     assert first[2]["folder"] == "pairs/seed-1"
+
+
+@pytest.mark.slow
+def test_a_resume_records_which_warnings_concern_modules(interrupted_run: Path, monkeypatch) -> None:
+    warnings = [ModuleChange("a has changed"), "module b is large"]
+    monkeypatch.setattr("decentral.launch.resume.list_resume_warnings", lambda *_: warnings)
+    resume_run(interrupted_run, RESUME, RecordingDisplay())
+    manifest = json.loads((interrupted_run / "manifest.json").read_text(encoding="utf-8"))
+    assert manifest["resumed"][0]["module_changes"] == ["a has changed"]
 
 
 @pytest.mark.slow

@@ -100,6 +100,23 @@ def test_the_setup_includes_the_sessions_of_a_resumed_run() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    "session",
+    [
+        {"warnings": ["module a has changed", "torch is 3"]},
+        {
+            "warnings": ["module a has changed", "module b"],
+            "module_changes": ["module a has changed"],
+        },
+    ],
+    ids=["before 0.6.0", "current"],
+)
+def test_the_setup_includes_the_modules_that_had_changed_at_a_resume(session) -> None:
+    assert [*list_setup_differences({"resumed": [session]}, {})] == [
+        "when the original was resumed: module a has changed"
+    ]
+
+
 def test_the_data_checksum_depends_on_samples_but_not_on_paths() -> None:
     samples = np.arange(1000.0)
     checksum = checksum_arrays({"train": samples, "folder": Path("here")})
