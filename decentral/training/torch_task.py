@@ -116,16 +116,11 @@ class LoadedTorchTask(TaskOperations):
         compiled: whether to compile training steps and evaluations where possible.
         exchanged_state: where the optimizer state lies in a node's parameter vector, or None if nodes do not
             exchange optimizer state. Evaluations ignore the optimizer state.
-        torch_order: whether the nodes' vectors have torch's order of values (see ``flat_model``). Only eager
-            training supports that order. ``module`` always takes saved models.
-        is_legacy: whether to choose the engine, and to round, as version 0.4.0 did.
     """
 
     is_torch_model = True
     compiled: bool = True
     exchanged_state: StateExchangingTask | None = None
-    torch_order: bool = False
-    is_legacy: bool = False
     _predictor: Prepare | None = None
 
     def __init__(

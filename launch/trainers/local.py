@@ -387,15 +387,13 @@ def load_task(training: TrainingSpec, tasks: dict[str, LoadedTask]) -> LoadedTas
     """
     key = training.task_key
     if key not in tasks:
-        loaded = tasks[key] = training.task.load()
-        if isinstance(loaded, Compilable):
-            loaded.compiled = training.may_compile
-        if training.torch_order and operations_of(loaded).is_torch_model:
-            cast("LoadedTorchTask", loaded).torch_order = True
-        if training.run.rules == "0.4.0" and operations_of(loaded).is_torch_model:
-            cast("LoadedTorchTask", loaded).is_legacy = True
-        if training.evaluate.batch is not None:
-            operations_of(loaded).evaluation_batch = training.evaluate.batch
+        tasks[key] = training.task.load()
+        operations_of(tasks[key]).use_settings(
+            compiled=training.may_compile,
+            torch_order=training.torch_order,
+            is_legacy=training.run.rules == "0.4.0",
+            batch=training.evaluate.batch,
+        )
     return tasks[key]
 
 

@@ -17,7 +17,7 @@ from math import prod
 from operator import attrgetter
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
@@ -33,7 +33,7 @@ from decentral.fragments import whole_model
 from decentral.launch.experiment.algorithm_traits import is_built_in, read_traits
 from decentral.launch.experiment.robust_rules import RobustRule
 from decentral.launch.experiment.run import JobSpec, WorldSpec
-from decentral.launch.experiment.schema import RunSettings
+from decentral.launch.experiment.schema import PrivacySettings, RunSettings
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.trainers.client import RemoteLearning
 from decentral.launch.trainers.local import LocalLearning, load_learning
@@ -47,7 +47,7 @@ from decentral.network.configured_links import ConfiguredLinks, Link
 from decentral.network.links import Links
 from decentral.network.meter import LinkMeter
 from decentral.network.network_log import describe_network, write_network_log
-from decentral.network.timeline import ChangingLinks
+from decentral.network.timeline import ChangingLinks, Timeline
 from decentral.node.availability import Availability
 from decentral.node.byzantine import EavesdroppingCommunicator, TamperingCommunicator, noise, sign_flip
 from decentral.node.communicator import Communicator, TimekeeperClient
@@ -61,6 +61,9 @@ from decentral.node.stoppable_communicator import StoppableCommunicator
 from decentral.tasks.synthetic import UntrainedLearner
 from decentral.training.function_calls import FunctionHost
 from decentral.training.interfaces import FLOAT_BYTES, Learner, LoadedTask
+
+if TYPE_CHECKING:
+    from decentral.privacy.curious_node import CuriousNode
 
 
 @dataclass(frozen=True)
@@ -178,19 +181,19 @@ class Workload:
 
     def header(self, node: int) -> dict[str, Value]:
         """Return the fields of the first line of a node's log, which describes the node and its job."""
+        role = _decide_role(self, node)
         fields: dict[str, Value] = {"node": node, "host": platform.node(), "pid": os.getpid()}
-        if node in self.world.adversaries:
+        if role.is_adversary:
             fields["adversary"] = True
-        if self.is_server(node) and self.world.centralized:
+        if role.is_server and role.trains:
             fields["centralized"] = True
-        if self.is_server(node) and self.world.evaluates_server:
+        if role.is_server and role.is_evaluated:
             fields |= {"evaluated": True, "synchronous": self.world.synchronous}
         if self.evaluation_interval_ns is not None:
             fields["test_every_s"] = self.evaluation_interval_ns / NS_PER_S
-        timeline = None if self.is_server(node) else self.world.timeline
-        if timeline is not None and timeline.compute_schedule(node) is not None:
-            fields["away_s"] = [*timeline.list_away_times_s(node)]
-        sample_count = 0 if self.is_server(node) and not self.world.centralized else self.learning.rows[node]
+        if role.timeline is not None and role.timeline.compute_schedule(node) is not None:
+            fields["away_s"] = [*role.timeline.list_away_times_s(node)]
+        sample_count = self.learning.rows[node] if role.has_samples else 0
         return {**self.world.log_header, **fields, "shard": sample_count, "start_unix_s": time.time()}
 
 
@@ -288,6 +291,47 @@ class Participant:
             self.node.end()
 
 
+class _Role(NamedTuple):
+    """What a node or the server does in its job, and which of the job's settings apply to it."""
+
+    is_server: bool
+    is_adversary: bool
+    has_samples: bool
+    trains: bool
+    is_evaluated: bool
+    timeline: Timeline | None
+    privacy: PrivacySettings | None
+    schedule: Schedule
+
+
+def _decide_role(workload: Workload, number: int) -> _Role:
+    world, run = workload.world, workload.run
+    is_node = not workload.is_server(number)
+    is_adversary = number in world.adversaries
+    return _Role(
+        is_server=not is_node,
+        is_adversary=is_adversary,
+        has_samples=is_node or world.centralized,
+        trains=is_node != world.centralized,
+        is_evaluated=is_node != world.evaluates_server and not is_adversary,
+        timeline=world.timeline if is_node else None,
+        privacy=world.privacy if is_node else None,
+        schedule=Schedule(
+            max_rounds=None if is_node and world.has_asynchronous_server else run.max_rounds,
+            test_after=run.test_after,
+            limit_ns=workload.limit_ns,
+            test_every_ns=workload.evaluation_interval_ns,
+            merge_at_end=is_node and run.merge_at_end,
+            stops_at_target=world.stop_target is not None,
+            evaluates_after_training=is_node and world.evaluates_after_training,
+            evaluates_server=world.evaluates_server,
+            round_ns=world.compute.nominal_ns,
+            is_real_time=run.clock == "wall",
+            prediction_fixes_model=run.rules != "0.4.0",
+        ),
+    )
+
+
 def build_participant(
     workload: Workload,
     node: int,
@@ -308,34 +352,91 @@ def build_participant(
         listener: receives the node's progress and metrics.
         allocate: provides the memory for the models that the node sends.
     """
-    world, run, is_server = workload.world, workload.run, workload.is_server(node)
-    privacy, timeline = (None, None) if is_server else (world.privacy, world.timeline)
-    initial = workload.learning.initial(0 if is_server else node)
-    trains = is_server if world.centralized else not is_server
-    learner: Learner = workload.learning.learner(node) if trains else ModelWithoutData(initial.size)
-    learner.x[:] = initial
+    world = workload.world
+    role = _decide_role(workload, node)
+    learner = _build_learner(workload, node, role)
     data = workload.real_learning if world.uses_torch and workload.untrained else workload.learning
-    curious = None
-    if privacy is not None and privacy.noise is not None:
-        from decentral.privacy.noise import NoisyLearner  # imported late, because few jobs need it
-
-        assert privacy.clip_norm is not None
-        learner = NoisyLearner(
-            learner,
-            d=sum(workload.sizes),
-            clip_norm=privacy.clip_norm,
-            noise=privacy.noise,
-            seeds=world.seeds,
-            node=node,
-        )
-    local_steps = workload.learning.steps[-1 if is_server else node]
+    local_steps = workload.learning.steps[-1 if role.is_server else node]
     algorithm: Algorithm = world.build_algorithm(local_steps)
-    is_custom = not is_built_in(type(algorithm))
     traffic = Counters()
-    honest = node not in world.adversaries
     replay_log = client if isinstance(client, ReplayLog) else None
+    communicator = _build_communicator(workload, node, client)
+    sender = _wrap_for_attack(world, communicator, algorithm) if role.is_adversary else communicator
+    if role.is_server != world.evaluates_server:
+        listener = SilentListener()
+    elif role.is_server:
+        listener = ServerListener(listener, world.nodes)
+    data_owner = None if role.is_server else node
+    node_log = NodeLog(
+        node=node,
+        communicator=communicator,
+        traffic=traffic,
+        recorder=recorder,
+        evaluation=workload.learning.evaluation(data_owner) if role.is_evaluated else None,
+        listener=listener,
+    )
+    durations = partial(world.compute.duration_ns, node)
+    new_node = Node(
+        id=node,
+        n=world.nodes,
+        has_server=world.server is not None,
+        is_adversary=role.is_adversary,
+        availability=_build_availability(world) if role.is_server else None,
+        learner=learner,
+        seeds=world.seeds,
+        communicator=cast(Communicator, sender),
+        durations=(lambda _: world.compute.nominal_ns) if role.is_server else durations,
+        pace=None if role.timeline is None else role.timeline.compute_schedule(node),
+        fresh=partial(workload.learning.initial, node),
+        local_steps=local_steps,
+        step_settings=get_step_settings(workload.learning, node) if role.trains else None,
+        sample_count=data.rows[node] if role.has_samples else 0,
+        schedule=role.schedule,
+        synchronous=algorithm.synchronous,
+        traffic=traffic,
+        node_log=node_log,
+        memory=replay_log,
+        curious=_build_curious_node(workload, node, role, algorithm, communicator),
+        count_labels=None if role.is_server else partial(data.count_labels, node),
+        functions=_build_functions(workload, node, learner),
+        public_count=world.public_samples,
+        has_adversaries=bool(world.adversaries),
+        layout=_build_layout(workload),
+        sending=_build_send_rules(workload, node, algorithm, allocate),
+    )
+    if role.timeline is not None and role.timeline.rejoins_with_neighbor_model:
+        new_node.hand_over()
+    if isinstance(sender, EavesdroppingCommunicator):
+        sender.kept = new_node.keep(adversary_heard={})
+    if replay_log is not None:
+        replay_log.register(node=new_node, communicator=communicator, node_log=node_log)
+    return Participant(new_node, algorithm, communicator, world.outline.optimizer_state_slice, role.is_server)
+
+
+def _build_learner(workload: Workload, node: int, role: _Role) -> Learner:
+    initial = workload.learning.initial(0 if role.is_server else node)
+    learner: Learner = workload.learning.learner(node) if role.trains else ModelWithoutData(initial.size)
+    learner.x[:] = initial
+    if (privacy := role.privacy) is None or privacy.noise is None:
+        return learner
+    from decentral.privacy.noise import NoisyLearner  # imported late, because few jobs need it
+
+    assert privacy.clip_norm is not None
+    seeds = workload.world.seeds
+    return NoisyLearner(
+        learner,
+        d=sum(workload.sizes),
+        clip_norm=privacy.clip_norm,
+        noise=privacy.noise,
+        seeds=seeds,
+        node=node,
+    )
+
+
+def _build_communicator(workload: Workload, node: int, client: TimekeeperClient) -> Communicator:
+    world = workload.world
     communicator_class: Callable[..., Communicator] = Communicator
-    if run.clock == "wall":
+    if workload.run.clock == "wall":
         communicator_class = RealNetworkCommunicator if world.network.real else RealTimeCommunicator
     elif world.stop_target is not None or world.has_asynchronous_server:
         communicator_class = partial(StoppableCommunicator, metric=world.outline.metric.name)
@@ -348,86 +449,27 @@ def build_participant(
     )
     if world.measures_links:
         communicator.peer_totals = {}
-    sender = communicator if honest else _wrap_for_attack(world, communicator, is_custom)
-    evaluation = None
-    if is_server != world.evaluates_server:
-        listener = SilentListener()
-    elif is_server:
-        evaluation = workload.learning.evaluation(None)
-        listener = ServerListener(listener, world.nodes)
-    elif honest:
-        evaluation = workload.learning.evaluation(node)
-    node_log = NodeLog(
-        node=node,
-        communicator=communicator,
-        traffic=traffic,
-        recorder=recorder,
-        evaluation=evaluation,
-        listener=listener,
-    )
-    if privacy is not None and privacy.measures:
-        from decentral.privacy.curious_node import CuriousNode
+    return communicator
 
-        traits = read_traits(algorithm)
-        assert traits.models_in is not None
-        curious = CuriousNode(
-            node=node,
-            d=sum(workload.sizes),
-            seeds=world.seeds,
-            every=privacy.every,
-            anonymous=traits.anonymous,
-            decode=traits.models_in,
-            report=communicator.observe,
-        )
-    new_node = Node(
-        id=node,
-        n=world.nodes,
-        has_server=world.server is not None,
-        is_adversary=not honest,
-        availability=_build_availability(world) if is_server else None,
-        learner=learner,
-        seeds=world.seeds,
-        communicator=cast(Communicator, sender),
-        durations=(lambda _: world.compute.nominal_ns)
-        if is_server
-        else partial(world.compute.duration_ns, node),
-        pace=None if timeline is None else timeline.compute_schedule(node),
-        fresh=partial(workload.learning.initial, node),
-        local_steps=local_steps,
-        step_settings=get_step_settings(workload.learning, node) if trains else None,
-        sample_count=data.rows[node] if trains or not is_server else 0,
-        schedule=Schedule(
-            max_rounds=None if world.has_asynchronous_server and not is_server else run.max_rounds,
-            test_after=run.test_after,
-            limit_ns=workload.limit_ns,
-            test_every_ns=workload.evaluation_interval_ns,
-            merge_at_end=run.merge_at_end and not is_server,
-            stops_at_target=world.stop_target is not None,
-            evaluates_after_training=world.evaluates_after_training and not is_server,
-            evaluates_server=world.evaluates_server,
-            round_ns=world.compute.nominal_ns,
-            is_real_time=run.clock == "wall",
-            prediction_fixes_model=run.rules != "0.4.0",
-        ),
-        synchronous=algorithm.synchronous,
-        traffic=traffic,
-        node_log=node_log,
-        memory=replay_log,
-        curious=curious,
-        count_labels=None if is_server else partial(data.count_labels, node),
-        functions=_build_functions(workload, node, learner),
-        public_count=world.public_samples,
-        has_adversaries=bool(world.adversaries),
-        layout=_build_layout(workload),
-        sending=_build_send_rules(workload, node, algorithm, allocate),
+
+def _build_curious_node(
+    workload: Workload, node: int, role: _Role, algorithm: Algorithm, communicator: Communicator
+) -> CuriousNode | None:
+    if role.privacy is None or not role.privacy.measures:
+        return None
+    from decentral.privacy.curious_node import CuriousNode
+
+    traits = read_traits(algorithm)
+    assert traits.models_in is not None
+    return CuriousNode(
+        node=node,
+        d=sum(workload.sizes),
+        seeds=workload.world.seeds,
+        every=role.privacy.every,
+        anonymous=traits.anonymous,
+        decode=traits.models_in,
+        report=communicator.observe,
     )
-    if timeline is not None and timeline.rejoins_with_neighbor_model:
-        new_node.hand_over()
-    if isinstance(sender, EavesdroppingCommunicator):
-        sender.kept = new_node.keep(adversary_heard={})
-    if replay_log is not None:
-        replay_log.register(node=new_node, communicator=communicator, node_log=node_log)
-    return Participant(new_node, algorithm, communicator, world.outline.optimizer_state_slice, is_server)
 
 
 def _build_layout(workload: Workload) -> ModelLayout:
@@ -478,12 +520,11 @@ def _build_availability(world: WorldSpec) -> Availability:
 
 
 def _wrap_for_attack(
-    world: WorldSpec, communicator: Communicator, is_custom: bool
+    world: WorldSpec, communicator: Communicator, algorithm: Algorithm
 ) -> Communicator | TamperingCommunicator:
     """Return the communicator for a Byzantine node, wrapped so that it manipulates the models that it sends.
 
-    Attacks that poison the training data instead get ``communicator`` unchanged. ``is_custom`` says whether
-    the algorithm is a user's own.
+    Attacks that poison the training data instead get ``communicator`` unchanged.
     """
     settings = world.attack
     assert settings is not None
@@ -499,7 +540,7 @@ def _wrap_for_attack(
                 communicator,
                 RobustRule(settings.attack, "adversaries.attack"),
                 world.adversaries,
-                several_exchanges=is_custom and world.synchronous,
+                several_exchanges=world.synchronous and not is_built_in(type(algorithm)),
             )
 
 
