@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from decentral import INFINITE_NS
 from decentral.checkpoint.file_format import decode, encode
 from decentral.errors import ConfigError
+from decentral.network.congestion import Congestion
 from decentral.network.model import LinkSettings, NetworkModel
 from decentral.network.packets import PacketFlows
 from decentral.network.timeline import ChangingLinks, Period, Timeline
@@ -99,6 +100,33 @@ def test_a_packet_that_finds_a_full_queue_is_sent_again_after_a_timeout():
     model = make_network([np.inf] * 3, [1, 1, 0.1], queue_ms=5.0)
     puts = [Put(0, sender, messages_to(2, nbytes=PAYLOAD)) for sender in (0, 1)]
     assert find_arrivals_ms(model, *puts) == pytest.approx([15, 210 + 15])
+
+
+@pytest.mark.parametrize(
+    ("busy_ms", "accepted_ms"),
+    [(400, 420), (500, 840), (1000, 1680), (2000, 3360), (110_000, 107_520 + 60_000)],
+)
+def test_the_timeout_doubles_after_each_timeout_up_to_one_minute(busy_ms, accepted_ms):
+    """Node 0's packet occupies the downlink for ``busy_ms``. Until then, node 1's packet is dropped.
+
+    Node 1 sends a probe at 210 ms, and times out at 420 ms. Then it waits for 420 ms, 840 ms and so on
+    (RFC 6298, 5.5). At 107.52 s, the wait would exceed the maximum of 60 s for the first time.
+    """
+    model = make_network([np.inf] * 3, [1, 1, 1 / busy_ms], queue_ms=5.0)
+    puts = [Put(0, sender, messages_to(2, nbytes=PAYLOAD)) for sender in (0, 1)]
+    assert find_arrivals_ms(model, *puts) == pytest.approx([busy_ms + 5, accepted_ms + busy_ms + 5])
+
+
+def test_repeated_timeouts_lower_the_threshold_once_and_an_acknowledgment_ends_the_backoff():
+    """The threshold is 0.7 times the window before the first timeout (RFC 5681, 3.1 and RFC 9438, 4.8)."""
+    congestion = Congestion(round_trip_ns=10 * MS, variation_ns=0, window=100.0)
+    for expected_ms in (420, 840, 1680):
+        congestion.time_out()
+        assert congestion.timeout_ns == expected_ms * MS
+        assert congestion.window == 1
+        assert congestion.threshold == pytest.approx(70)
+    congestion.measure(10 * MS)
+    assert congestion.timeout_ns == 210 * MS
 
 
 def test_a_later_message_reveals_the_loss_and_waits_for_the_lost_one():

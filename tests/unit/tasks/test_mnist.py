@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import hashlib
+import os
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -16,6 +17,7 @@ from decentral.errors import DataError
 from decentral.tasks.mnist import TASKS, FashionMnist, Mnist
 from decentral.training.interfaces import size_of
 from tests.support.image_files import encode_idx, write_mnist
+from tests.support.waiting import wait_for
 
 NAMES = [f"{split}-{kind}-ubyte" for split in ("train", "t10k") for kind in ("images-idx3", "labels-idx1")]
 
@@ -104,6 +106,26 @@ def test_other_images_need_verify_false_even_after_caching(root: Path) -> None:
     Mnist(verify=False).load()
     with pytest.raises(DataError, match=r"6bbc9ace898e44ae57da46a324031adb.*data\.verify = false"):
         Mnist().load()
+
+
+@pytest.mark.parametrize("keeps_time", [False, True], ids=["new time", "same time"])
+def test_a_file_that_is_edited_without_a_change_in_size_is_read_again(root: Path, keeps_time: bool) -> None:
+    """Some tools, such as ``cp -p``, also set the modification time to an earlier value."""
+    write_mnist(root / "mnist")
+    file = root / "mnist" / NAMES[1]
+    file.write_bytes(encode_idx(np.full(12, 3)))
+    before = file.stat()
+    assert Mnist(verify=False).load().examples.labels.tolist() == [3] * 12
+
+    def edit() -> bool:
+        file.write_bytes(encode_idx(np.full(12, 7)))
+        if keeps_time:
+            os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+        return file.stat().st_ctime_ns != before.st_ctime_ns
+
+    wait_for("a tick of the file system's clock", edit, 10)
+    assert file.stat().st_size == before.st_size
+    assert Mnist(verify=False).load().examples.labels.tolist() == [7] * 12
 
 
 IMAGES = encode_idx(np.zeros((12, 28, 28)))

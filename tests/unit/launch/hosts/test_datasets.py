@@ -117,6 +117,17 @@ def test_a_changed_dataset_gets_a_new_copy_without_the_old_files(data: Path) -> 
     assert need(Femnist()).datasets[0].copy_name != before.copy_name
 
 
+def test_a_dataset_that_is_edited_without_a_change_in_size_gets_a_new_copy(data: Path) -> None:
+    file = data / FEMNIST[0]
+    os.utime(file, (1_000_000, 1_000_000))  # Two writes in quick succession may get the same time.
+    (before,) = need(Femnist()).datasets
+    assert need(Femnist()).datasets[0].copy_name == before.copy_name
+    file.write_bytes(file.read_bytes().upper())
+    (after,) = need(Femnist()).datasets
+    assert after.parts == before.parts, "the names and sizes must not reveal the edit"
+    assert after.copy_name != before.copy_name
+
+
 def test_a_full_disk_is_refused_before_the_copy(tmp_path: Path) -> None:
     (problem,) = plan_elsewhere(need(Femnist()), tmp_path, disk_free=5).problems
     assert problem.startswith("its datasets need 1 MiB, but")
