@@ -43,13 +43,12 @@ import numpy as np
 from numpy.lib.npyio import NpzFile
 
 from decentral import AnyArray
+from decentral.installed import is_importable, is_library_code, is_users_module, module_variables
 from decentral.launch.experiment.registry import IMPORT_FAILURES
-from decentral.launch.user_code.imports import is_users_module, module_variables
 from decentral.launch.user_code.user_modules import locate_module
 
 _CHUNK_SIZE = 1 << 20
 """Number of array elements that are copied at a time."""
-_HEAP_TYPE = 1 << 9
 """The bit of ``type.__flags__`` that every class written in Python has."""
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
@@ -265,7 +264,7 @@ def _object_parts(value: Any) -> Iterable[Any]:  # noqa: PLR0911  one return for
         return [value.__func__, getattr(value, "__self__", None)]
     if kind is property:
         return [value.fget, value.fset]
-    if kind is _CACHED_FUNCTION and not _is_library(value.__wrapped__):
+    if kind is _CACHED_FUNCTION and not is_library_code(value.__wrapped__):
         return gc.get_referents(value)  # the function, and the results that it has cached
     if issubclass(kind, weakref.ref):
         return [value()]
@@ -285,7 +284,7 @@ def _object_parts(value: Any) -> Iterable[Any]:  # noqa: PLR0911  one return for
             _get_raw_attribute(value, "__dict__") or None,
         ]
     # A custom class may omit attributes when it is pickled, so read them directly too.
-    attributes = None if _is_library(kind) else object.__getstate__(value)
+    attributes = None if is_library_code(kind) else object.__getstate__(value)
     return [kind, *reduced[:3], *(list(items or ()) for items in reduced[3:5]), attributes]
 
 
@@ -373,32 +372,9 @@ def _is_user_attribute(name: str, value: object) -> bool:
     return not special or type(value) in (FunctionType, staticmethod, classmethod, property)
 
 
-def _is_library(value: Any) -> bool:
-    """Return whether a class or function is defined by an installed package or by decentral."""
-    if type(value) is FunctionType:
-        module = sys.modules.get(value.__globals__.get("__name__", ""))
-        return module_variables(module) is value.__globals__ and not is_users_module(module)
-    if not issubclass(type(value), type) or not value.__flags__ & _HEAP_TYPE:
-        return True
-    # Classes created by make_dataclass and similar factories claim to belong to a standard module.
-    generated = value.__module__ in ("types", "abc") and not _is_importable(value)
-    module = sys.modules.get(value.__module__)
-    return not generated and not is_users_module(module) and (module is not None or _is_native(value))
-
-
-def _is_native(cls: type) -> bool:
-    """Return whether ``cls`` defines no Python functions, which suggests an extension type."""
-    return not any(type(value) is FunctionType for value in vars(cls).values())
-
-
-def _is_importable(value: Any) -> bool:
-    """Return whether ``value`` can be imported by its name."""
-    return module_variables(sys.modules.get(value.__module__)).get(value.__qualname__) is value
-
-
 def _class_parts(cls: type) -> Iterator[Any]:
     yield from (cls.__module__, cls.__qualname__)
-    if not _is_library(cls):
+    if not is_library_code(cls):
         yield from (type(cls), *cls.__bases__)
         yield {name: value for name, value in vars(cls).items() if _is_user_attribute(name, value)}
 
@@ -406,9 +382,9 @@ def _class_parts(cls: type) -> Iterator[Any]:
 def _function_parts(function: FunctionType) -> Iterator[Any]:
     if function.__name__ in _ANNOTATION_FUNCTIONS:  # decorators copy them to their wrappers
         return
-    variables, library = function.__globals__, _is_library(function)
+    variables, library = function.__globals__, is_library_code(function)
     yield from (variables.get("__name__"), function.__code__.co_qualname)
-    if library and _is_importable(function) and not is_users_module(sys.modules.get(function.__module__)):
+    if library and is_importable(function) and not is_users_module(sys.modules.get(function.__module__)):
         return
     yield from (function.__defaults__, function.__kwdefaults__, vars(function))
     for cell in function.__closure__ or ():

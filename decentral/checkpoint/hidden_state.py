@@ -46,7 +46,7 @@ import numpy as np
 
 from decentral import AnyArray
 from decentral.checkpoint.bytecode import is_in_loop, read_loop, read_references
-from decentral.installed import is_installed
+from decentral.installed import may_hold_user_state
 from decentral.messages import Message
 from decentral.node.local_steps import Batch
 from decentral.training.interfaces import FinalModel
@@ -261,7 +261,7 @@ class _Inspector:
         self._tokens[name].append(object())
 
     def _is_users(self, module: str) -> bool:
-        return module.partition(".")[0] in self._packages or _is_user_module(module)
+        return module.partition(".")[0] in self._packages or may_hold_user_state(module)
 
     def _add(self, name: str, *values: Any) -> None:
         """Add the tokens of ``values`` to the state ``name``."""
@@ -424,18 +424,6 @@ def _read_variables(frame: FrameType) -> dict[str, Any]:
     if sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
         view.clear()  # The frame holds on to this copy of its variables, which would keep old arrays alive.
     return variables
-
-
-def _is_user_module(name: str) -> bool:
-    """Return whether the module ``name`` is neither a library nor decentral. Algorithms are the user's."""
-    package = name.partition(".")[0]
-    if package == "decentral":
-        return name.startswith("decentral.nodes.")
-    module = sys.modules.get(name) or sys.modules.get(package)
-    if module is None or name == "__main__":
-        return True
-    file = vars(module).get("__file__")
-    return not is_installed(file) if file else package not in sys.stdlib_module_names | {"torch", "numpy"}
 
 
 def _is_written_by_user(name: str, member: object) -> bool:

@@ -17,9 +17,9 @@ from typing import Any
 
 import cloudpickle
 
+from decentral.installed import is_users_module
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.schema import Arm
-from decentral.launch.user_code.imports import is_users_module
 
 
 def dump_script_objects(arms: Iterable[Arm]) -> bytes:

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 from decentral import notes
 from decentral.breakpoints import as_trial
 from decentral.errors import DecentralError, Interrupted, RunFailed
+from decentral.installed import is_users_module, module_variables
 from decentral.launch.executors.executor import outcome_from_error
 from decentral.launch.executors.inline import POLL_INTERVAL_S, InlineExecutor
 from decentral.launch.executors.script_objects import dump_script_objects, load_script_objects
@@ -40,7 +41,7 @@ from decentral.launch.run_folder.manifest import Job, Outcome
 from decentral.launch.trainers.devices import choose_device, limit_inline_jobs
 from decentral.launch.trainers.fingerprint import warm_up
 from decentral.launch.trainers.local import load_learning, load_task
-from decentral.launch.user_code.imports import add_folders, is_users_module, module_variables
+from decentral.launch.user_code.imports import add_folders
 from decentral.launch.user_code.needed_code import is_provided
 from decentral.launch.user_code.opened_files import list_opened_files, watch_opened_files
 from decentral.launch.user_code.pinned_sources import Sources, add_pins, pinned

@@ -28,7 +28,8 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.utils import canonicalize_name
 
-from decentral.launch.user_code.imports import list_imports, module_variables, parse_imports
+from decentral.installed import module_variables
+from decentral.launch.user_code.imports import list_imports, parse_imports
 from decentral.launch.user_code.user_modules import UserModules, locate_module
 
 NOT_NEEDED = r"torch/(include|test|share|bin)/(?!torch_shm_manager)|(scipy|sklearn|sympy|networkx)/.*tests/"

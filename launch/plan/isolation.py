@@ -17,6 +17,7 @@ from threadpoolctl import threadpool_limits
 from decentral.breakpoints import as_trial, find_breakpoint
 from decentral.codec import Codec
 from decentral.errors import ConfigError
+from decentral.installed import is_users_module
 from decentral.launch.experiment.pickling import deserialize, serialize
 from decentral.launch.experiment.registry import IMPORT_FAILURES, custom_module_name
 from decentral.launch.experiment.robust_rules import INSTALL_COMMANDS
@@ -79,7 +80,7 @@ def _answer(trial: Callable[[], object]) -> bytes:
     except ConfigError as caught:
         error = caught
     flush_output()
-    imported = [name for name in sys.modules.keys() - known if imports.is_users_module(sys.modules[name])]
+    imported = [name for name in sys.modules.keys() - known if is_users_module(sys.modules[name])]
     return pickle.dumps((result, error, sorted(imported), opened_files.get_records()))
 
 

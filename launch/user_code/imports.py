@@ -21,11 +21,10 @@ from functools import lru_cache
 from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
-from typing import Any
 from weakref import WeakKeyDictionary
 
 from decentral.errors import ConfigError
-from decentral.installed import is_installed
+from decentral.installed import is_installed, is_users_module, module_variables
 from decentral.launch.user_code.opened_files import watch_opened_files
 from decentral.system import find_permission_problem, read_change_time_ns, read_own_start_time
 
@@ -381,25 +380,6 @@ def _import_graph(names: Iterable[str]) -> dict[str, set[str]]:
 
 
 # Modules that are imported
-
-
-def module_variables(module: object) -> dict[str, Any]:
-    """Return the global variables of ``module`` without triggering the import of a lazy module."""
-    return object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
-
-
-def is_users_module(module: object) -> bool:
-    """Return whether an imported module was loaded from the user's code."""
-    variables = module_variables(module)
-    name = str(variables.get("__name__"))
-    if name == "__main__" or name.partition(".")[0] == "decentral":
-        return name == "__main__"
-    # A module that another one has created, such as torch.ops, has no file of its own.
-    for candidate in (variables, module_variables(sys.modules.get(name.partition(".")[0]))):
-        location = candidate.get("__file__") or next(iter(candidate.get("__path__") or ()), None)
-        if isinstance(location, str) and os.path.isabs(location):
-            return not is_installed(location)
-    return False
 
 
 def _group_by_package(modules: dict[str, ModuleType]) -> dict[str, dict[str, ModuleType]]:

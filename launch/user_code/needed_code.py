@@ -22,7 +22,7 @@ from pathlib import Path
 
 from decentral.data.storage import cache_folder, data_folder
 from decentral.errors import ConfigError, PreflightError
-from decentral.installed import OWN_FOLDERS, is_installed
+from decentral.installed import OWN_FOLDERS, is_installed, module_variables
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.run_folder.code_copies import OmittedFile, UserCode
@@ -32,7 +32,6 @@ from decentral.launch.user_code.imports import (
     find_user_locations,
     is_import_call,
     list_imports,
-    module_variables,
     parse_source,
     search_order,
 )

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import os
+import sys
 from pathlib import Path
+from types import ModuleType
 
 import numpy as np
 import pytest
 
-from decentral.installed import is_installed
+from decentral.installed import (
+    is_installed,
+    is_library_code,
+    is_users_class,
+    is_users_module,
+    may_hold_user_state,
+)
+from decentral.nodes import dpsgd
 
 
 def install(folder: Path, name: str, files: dict[str, str]) -> None:
@@ -51,3 +61,52 @@ def test_editable_packages_are_not_installed(tmp_path: Path) -> None:
     (packages / "mine").symlink_to(source)
     assert not is_installed(source / "__init__.py")
     assert not is_installed(packages / "mine" / "__init__.py")
+
+
+WITH_METHOD = "class Thing:\n    def get(self): ...\n"
+WITHOUT_METHOD = "class Thing:\n    size = 1\n"
+
+
+def judge(module: ModuleType, cls: type) -> tuple[bool, ...]:
+    """Return whether each of the four functions takes ``cls`` or its module for the user's."""
+    return (
+        is_users_module(module),
+        may_hold_user_state(module.__name__),
+        not is_library_code(cls),
+        is_users_class(cls),
+    )
+
+
+@pytest.mark.parametrize(
+    ("file", "is_registered", "source", "verdicts"),
+    [
+        ("lab_module.py", True, WITH_METHOD, (True, True, True, True)),
+        ("lab_module.py", True, WITHOUT_METHOD, (True, True, True, True)),
+        ("lab_module.py", False, WITH_METHOD, (True, True, True, True)),
+        ("lab_module.py", False, WITHOUT_METHOD, (True, True, False, False)),
+        ("site-packages/lab_module.py", True, WITH_METHOD, (False, False, False, False)),
+        ("site-packages/lab_module.py", False, WITH_METHOD, (False, True, True, False)),
+        (None, True, WITH_METHOD, (False, True, False, False)),
+        (None, False, WITH_METHOD, (False, True, True, True)),
+    ],
+)
+def test_what_counts_as_the_users_code(
+    *, file, is_registered, source, verdicts, tmp_path, monkeypatch
+) -> None:
+    if file is None:
+        module = ModuleType("lab_module")
+        exec(source, vars(module))
+    else:
+        path = tmp_path / file
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(source)
+        spec = importlib.util.spec_from_file_location("lab_module", path)
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+    if is_registered:
+        monkeypatch.setitem(sys.modules, "lab_module", module)
+    assert judge(module, module.Thing) == verdicts
+
+
+def test_a_built_in_algorithm_is_library_code_that_may_hold_state() -> None:
+    assert judge(dpsgd, dpsgd.ALGORITHM) == (False, True, False, False)

@@ -24,7 +24,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from decentral.installed import is_user_file
+from decentral.installed import is_user_file, is_users_class
 from decentral.training.devices.mixed_devices import OnInputDevice
 from decentral.training.inspection.tracing import Storage, storage_of
 from decentral.training.randomness.user_generators import (
@@ -362,7 +362,7 @@ class Snapshot:
             if is_user_file(vars(value).get("__file__")):
                 self._watch_all(value.__name__, vars(value))
         elif issubclass(value_type, type):
-            for base in filter(_is_users_class, value.__mro__):
+            for base in filter(is_users_class, value.__mro__):
                 self._watch_all(base.__name__, base)
         else:
             self._explore_instance(path, value)
@@ -379,7 +379,7 @@ class Snapshot:
                         self._registries.add(id(registry))
                         self._watch_all(path, registry)
             self._watch_all(path, attributes)
-        for name in getattr(value_type, "__slots__", ()) if _is_users_class(value_type) else ():
+        for name in getattr(value_type, "__slots__", ()) if is_users_class(value_type) else ():
             self._watch(f"{path}.{name}", value, name)
         self._follow(path, value_type)
 
@@ -436,18 +436,6 @@ def _names_in(code: CodeType, *instructions: str) -> list[str]:
     return [*filter(_is_watched, dict.fromkeys(names))]
 
 
-def _is_users_class(value_type: type) -> bool:
-    """Return whether ``value_type`` is defined in the user's files or notebook."""
-    if value_type.__module__ == "__main__" or is_user_file(
-        getattr(sys.modules.get(value_type.__module__), "__file__", None)
-    ):
-        return True
-    methods = [each for each in vars(value_type).values() if type(each) is FunctionType]
-    # Dataclasses and named tuples have generated methods, whose file is "<string>".
-    unknown_module = value_type.__module__ not in sys.modules or value_type.__module__ == "builtins"
-    return unknown_module and any(is_user_file(each.__code__.co_filename) for each in methods)
-
-
 def _holds_settings(value_type: type) -> bool:
     containers = SimpleNamespace, Namespace, torch.utils.data.Dataset
     distribution = value_type.__module__.startswith("scipy.stats")  # it can have its own generator
@@ -455,7 +443,7 @@ def _holds_settings(value_type: type) -> bool:
         issubclass(value_type, containers)
         or distribution
         or is_dataclass(value_type)
-        or _is_users_class(value_type)
+        or is_users_class(value_type)
     )
 
 
