@@ -27,6 +27,11 @@ _HUGE = 1e15
 NEVER = "never"
 
 
+def format_misses(misses: int, seeds: int) -> str:
+    """Say how many of the ``seeds`` have not reached the target."""
+    return f"missed by {misses} of {seeds} seeds"
+
+
 @dataclass(frozen=True)
 class Quantity:
     """The display format of a table column: its heading, scale and precision.
@@ -92,7 +97,7 @@ class Quantity:
         if not np.isfinite(highest).any():
             return self.format_value(highest.max()) if len(highest) else DASH
         if len(seeds) >= MIN_SEEDS_FOR_CI and (never := int(np.isinf(highest).sum())):
-            return f"{NEVER} in {never} of {len(highest)}"
+            return format_misses(never, len(highest))
         middle, half_width = confidence_interval(seeds)
         if self.shows_deviation and half_width > 0:
             half_width = float(seeds.mean(axis=1).std(ddof=1))

@@ -104,7 +104,7 @@ def plot_final_distribution(run: Run) -> Figure | None:
     scores = collect_final_metrics(run).dropna(subset=["score"])
     rows = [
         (style, part["score"].to_numpy(dtype=np.float64) * metric_scale(run))
-        for _, style, part in iterate_arms(run, scores)
+        for _, style, part in iterate_arms(run, scores, ranked=True)
     ]
     if not rows:
         return None

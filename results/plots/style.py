@@ -23,6 +23,7 @@ from matplotlib.legend import Legend
 from matplotlib.lines import Line2D
 from matplotlib.ticker import MaxNLocator
 
+from decentral.results.analysis.compare import order_arms
 from decentral.results.analysis.metrics import select_curve_rows
 from decentral.results.analysis.periods import describe_changes
 from decentral.results.analysis.statistics import average_over_seeds
@@ -117,6 +118,12 @@ def assign_run_styles(run: Run) -> dict[str, ArmStyle]:
     is_shaded = len(families) != 1 or families.keys() & run.colors.keys()
     styles = _shade_families(run, families) if is_shaded else assign_styles(run.arms, run.colors)
     return {arm: styles[arm] for arm in run.arms}
+
+
+def assign_row_styles(run: Run) -> dict[str, ArmStyle]:
+    """Return each arm's style in the order of the report's table, for a figure with one row per arm."""
+    styles = assign_run_styles(run)
+    return {arm: styles[arm] for arm in (*order_arms(run)["arm"], *run.arms)}
 
 
 def _shade_families(run: Run, families: dict[str, list[str]]) -> dict[str, ArmStyle]:
@@ -510,9 +517,15 @@ def encode_figure(figure: Figure, kind: Format) -> bytes:
     return buffer.getvalue()
 
 
-def iterate_arms(run: Run, table: pd.DataFrame) -> Iterator[tuple[str, ArmStyle, pd.DataFrame]]:
-    """Yield the name, style and rows of each arm in ``table``, in the order of the experiment."""
-    for arm, style in assign_run_styles(run).items():
+def iterate_arms(
+    run: Run, table: pd.DataFrame, *, ranked: bool = False
+) -> Iterator[tuple[str, ArmStyle, pd.DataFrame]]:
+    """Yield the name, style and rows of each arm in ``table``.
+
+    The arms have the order of the experiment, or with ``ranked`` the order of the report's table.
+    """
+    styles = assign_row_styles(run) if ranked else assign_run_styles(run)
+    for arm, style in styles.items():
         rows = table[table["arm"] == arm]
         if len(rows):
             yield arm, style, rows

@@ -11,7 +11,9 @@ from matplotlib.figure import Figure
 
 from decentral.results.analysis import target_times
 from decentral.results.analysis.quantities import (
+    NEVER,
     format_metric_value,
+    format_misses,
     format_target_times,
     time_label,
 )
@@ -24,7 +26,7 @@ from decentral.results.plots.learning_curves import (
 from decentral.results.plots.style import (
     GRAY,
     add_arm_legend,
-    assign_run_styles,
+    assign_row_styles,
     evaluation_split,
     label_arm_rows,
     metric_label,
@@ -51,7 +53,7 @@ def plot_time_to_target(run: Run) -> Figure | None:
         return None
     arms = target_times.summarize_time_to_target(times).set_index("arm")
     time_labels = format_target_times(times)
-    styles = {arm: style for arm, style in assign_run_styles(run).items() if arm in arms.index}
+    styles = {arm: style for arm, style in assign_row_styles(run).items() if arm in arms.index}
     figure, (axes,) = new_figure(height=0.95 + 0.36 * len(styles))
     for position, (arm, style) in enumerate(reversed(styles.items())):
         row: pd.Series = arms.loc[[arm]].iloc[0]
@@ -61,12 +63,10 @@ def plot_time_to_target(run: Run) -> Figure | None:
             axes.barh(
                 position, end, height=0.56, facecolor="none", edgecolor=style.color, hatch="////", alpha=0.6
             )
-            seeds = "" if row["never"] == known else f" in {row['never']:.0f} of {known} seeds"
+            text = NEVER if row["never"] == known else format_misses(int(row["never"]), known)
             # Place the label away from the dots of the seeds that reached the target.
             middle = 0.5 if math.isnan(mean_dot_s) else 0.25 if mean_dot_s > 0.5 * end else 0.75
-            _draw_boxed_text(
-                axes, f"never{seeds}" if known else "unknown: unfinished", (middle * end, position)
-            )
+            _draw_boxed_text(axes, text if known else "unknown: unfinished", (middle * end, position))
         else:
             middle, _, high = estimate_cost(reached.to_numpy(dtype=np.float64))
             half_width = high - middle

@@ -11,7 +11,7 @@ from matplotlib.patches import Patch
 
 from decentral.results.analysis import link_statistics, metrics
 from decentral.results.analysis.quantities import DASH
-from decentral.results.plots.style import add_patch_legend, assign_run_styles, new_figure
+from decentral.results.plots.style import add_patch_legend, assign_row_styles, new_figure
 from decentral.results.reading.run_data import DROPS, JOB, NODE, Job, Run
 
 MAX_ARMS = 60
@@ -76,8 +76,8 @@ def plot_time_use(run: Run) -> Figure | None:
     settled = links["made"] - links["dropped_end"] - links["in_flight"]  # The rest were under way at the end.
     drops = links[[name for name in DROPS if name != "dropped_end"]].sum(axis=1)
     dropped = (100 * drops / settled.replace(0, np.nan)).to_dict()
-    styles = assign_run_styles(run)
-    arms = [arm for arm in run.arms if arm in fractions.index][:: math.ceil(len(run.arms) / MAX_ARMS)]
+    styles = assign_row_styles(run)
+    arms = [arm for arm in styles if arm in fractions.index][:: math.ceil(len(run.arms) / MAX_ARMS)]
     figure, (axes,) = new_figure(height=1.1 + 0.2 * (len(arms) + len(fractions.loc[arms])))
     names: list[str] = []  # Each arm has a row for its name, followed by its bars.
     for arm in arms:

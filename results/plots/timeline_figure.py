@@ -13,7 +13,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
 from decentral.results.analysis.quantities import time_label
-from decentral.results.plots.style import add_patch_legend, assign_run_styles, new_figure
+from decentral.results.plots.style import add_patch_legend, assign_row_styles, new_figure
 from decentral.results.reading.run_data import JOB, NODE, Run
 
 ROUNDS = 4
@@ -38,7 +38,7 @@ def plot_timeline(run: Run) -> Figure | None:
     if all_transfers.empty:
         return None
     seeds = all_transfers.groupby("arm", observed=True, sort=True)["seed"].min()
-    panels = [(arm, style, int(seeds[arm])) for arm, style in assign_run_styles(run).items() if arm in seeds]
+    panels = [(arm, style, int(seeds[arm])) for arm, style in assign_row_styles(run).items() if arm in seeds]
     duration_s = _plotted_duration(run)
     end = min(duration_s, float(all_transfers["end_s"].max()))
     uplinks, logged_until_s = run.network.uplinks, {}

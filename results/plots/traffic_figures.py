@@ -18,7 +18,7 @@ from decentral.results.plots.distributions import (
 from decentral.results.plots.style import (
     GRAY,
     add_patch_legend,
-    assign_run_styles,
+    assign_row_styles,
     compute_jitter,
     iterate_arms,
     label_arm_rows,
@@ -52,7 +52,7 @@ def plot_message_outcomes(run: Run) -> Figure | None:
     table = table[table["made_bytes"] > 0].set_index("arm")
     if table.empty or table["made_bytes"].equals(table["delivered_bytes"]):
         return None
-    styles = {arm: style for arm, style in assign_run_styles(run).items() if arm in table.index}
+    styles = {arm: style for arm, style in assign_row_styles(run).items() if arm in table.index}
     present = {
         name: appearance for name, appearance in _OUTCOME_STYLES.items() if (table[f"{name}_bytes"] > 0).any()
     }
@@ -84,7 +84,7 @@ def plot_uplink_utilization(run: Run) -> Figure | None:
     table = link_statistics.classify_uplinks(run).dropna(subset=["utilisation"])
     if table["rate_bps"].isna().all():
         return None
-    rows = list(iterate_arms(run, table))
+    rows = list(iterate_arms(run, table, ranked=True))
     classes = [name for name in _MARKERS if (table["rate_class"] == name).any()]
     figure, (axes,) = new_figure(height=1.05 + (0.7 if run.has_many_nodes else 0.45) * len(rows))
     for position, (_, style, part) in enumerate(reversed(rows)):

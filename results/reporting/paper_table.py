@@ -274,9 +274,7 @@ def _describe_target(run: Run, shown: _Columns) -> list[str]:
     if target_times.list_cut_off_arms(run):
         sentences.append("“Unknown” means that jobs were stopped before they reached this target.")
     if NEVER in times:
-        counted = re.search(rf"{NEVER} (in \d+ of \d+)", times)
-        example = f"; “{counted[1]}” counts such seeds" if counted else ""
-        sentences.append(f"“Never” means that the target was not reached{example}.")
+        sentences.append("“Never” means that the target was not reached.")
     return sentences
 
 

@@ -17,6 +17,7 @@ from decentral.results.analysis.quantities import (
     SECONDS,
     build_quantities,
     format_metric_value,
+    format_misses,
     format_ratio,
 )
 from decentral.results.analysis.setting_words import format_setting
@@ -166,7 +167,7 @@ def format_slowdown(trial: Trial, baseline: Trial) -> str:
     if np.isinf(baseline.times).any():
         return "baseline never reached it" if np.isfinite(trial.times).all() else DASH
     if np.isinf(trial.times).any():
-        return f"never in {np.isinf(trial.times).sum()} of {trial.seeds}"
+        return format_misses(int(np.isinf(trial.times).sum()), trial.seeds)
     if not (np.all(trial.times > 0) and np.all(baseline.times > 0)):
         return DASH
     return format_ratio(bound_ratios(trial.time_bounds, baseline.time_bounds))

@@ -140,7 +140,7 @@ def test_time_ratio_is_a_geometric_mean_with_a_confidence_interval() -> None:
     # The logarithms of 1, 2 and 4 have mean and standard deviation 0.693. The half-width of the confidence
     # interval is 4.303 / sqrt(3) standard deviations.
     assert format_slowdown(trial(1.0, 2.0, 4.0), trial(1.0, 1.0, 1.0)) == "2.00 (0.36 to 11.19)"
-    assert format_slowdown(trial(1.0, np.inf, 4.0), trial(1.0, 1.0, 1.0)) == "never in 1 of 3"
+    assert format_slowdown(trial(1.0, np.inf, 4.0), trial(1.0, 1.0, 1.0)) == "missed by 1 of 3 seeds"
     assert format_slowdown(trial(1.0, 2.0, 4.0), trial(1.0, np.inf, 1.0)) == "baseline never reached it"
     assert format_slowdown(trial(1.0, 2.0), trial(1.0, 1.0, 1.0)) == DASH  # one seed is missing
 

@@ -123,7 +123,7 @@ def test_missed_targets_and_divergence_are_shown(tmp_path: Path) -> None:
     arms = POOR, replace(POOR, name="low", level=0.3), replace(GOOD, diverged=(0,))
     results = write(tmp_path, *arms, target=0.575)
     rows, caption = parse(results)
-    assert [row["Time to 57.5 % (s)"] for row in rows[:2]] == ["never in 1 of 3", "never"]
+    assert [row["Time to 57.5 % (s)"] for row in rows[:2]] == ["missed by 1 of 3 seeds", "never"]
     assert rows[2]["Accuracy, mean over nodes (%)"] == "3 of 12 nodes diverged"
     assert "the target was not reached" in caption
     assert find_bold(results, "Time") == []

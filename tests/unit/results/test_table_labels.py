@@ -49,9 +49,8 @@ def test_only_the_arms_with_local_test_sets_are_named(tmp_path: Path) -> None:
     [
         ((1, 2), 0.5, "between two evaluations."),
         ((1, 2), 0.575, "“Never” means that the target was not reached."),
-        ((1, 2, 3, 4), 0.585, "was not reached; “in 2 of 4” counts such seeds."),
     ],
-    ids=["always reached", "listed", "counted"],
+    ids=["always reached", "listed"],
 )
 def test_the_caption_explains_the_cells_that_occur(
     tmp_path: Path, seeds: tuple[int, ...], target: float, ending: str

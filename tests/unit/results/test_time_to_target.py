@@ -201,7 +201,7 @@ def make_times(by_arm: dict[str, list[tuple[float, float]]]) -> pd.DataFrame:
     ("times", "text"),
     [
         ([11.0, 12.0, 13.0], "11.5 ± 3.0"),
-        ([11.0, 12.0, math.inf], "never in 1 of 3"),
+        ([11.0, 12.0, math.inf], "missed by 1 of 3 seeds"),
         ([11.0, 12.0, math.nan], "10.0 to 11.0, 11.0 to 12.0"),
         ([11.0, math.inf], "10.0 to 11.0, never"),
         ([1.0, 12.0], "up to 1.00, 11.00 to 12.00"),

@@ -367,7 +367,7 @@ def test_best_value_at_an_edge_is_reported_if_the_sweep_can_go_on(key, tried, be
     ("times", "baseline", "start"),
     [
         ([4, 8], [2, 4], "2"),
-        ([4, INF], [2, 4], "never in 1 of 2"),
+        ([4, INF], [2, 4], "missed by 1 of 2 seeds"),
         ([4, 8], [2, INF], "baseline never reached it"),
         ([4, INF], [2, INF], sweeps.DASH),
         ([4, 8], [0, 4], sweeps.DASH),
