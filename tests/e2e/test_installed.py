@@ -1,4 +1,4 @@
-"""The installed wheel works with the lowest supported package versions, and on Python 3.14."""
+"""The installed wheel works like the checkout, with the lowest supported versions, and on Python 3.14."""
 
 from __future__ import annotations
 
@@ -7,13 +7,20 @@ import os
 import re
 import shutil
 import signal
+import site
 import subprocess
+import sys
+import venv
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+import decentral as dc
+from decentral.launch.run_folder.folder import JobFolder
+from tests.support.checkouts import build, copy_checkout
 from tests.support.paths import ROOT
+from tests.support.resumed_runs import read_reproducible_output
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -125,6 +132,16 @@ class Environment:
         self.variables["DIST_EXTRA_CONFIG"] = str(settings)
         self.run("pip", "install", "-q", "--no-compile", str(ROOT), *arguments)
 
+    def create_from_wheel(self, wheel: Path) -> None:
+        """Install only ``wheel``, and borrow its dependencies from the Python that runs the tests."""
+        venv.create(self.path, symlinks=True)
+        pip = [sys.executable, "-m", "pip", "--isolated", "--python", f"{self.path}/bin/python"]
+        command = [*pip, "install", "-q", "--no-index", "--no-deps", "--no-compile", str(wheel)]
+        subprocess.run(command, cwd=self.folder, env=self.variables, check=True)
+        (packages,) = self.path.glob("lib/python*/site-packages")
+        # Python ignores the .pth files in these folders, so the editable installation stays invisible.
+        (packages / "dependencies.pth").write_text("\n".join(site.getsitepackages()), encoding="utf-8")
+
     def packages(self) -> set[str]:
         """Return the names of the entries in site-packages."""
         return {path.name for path in self.path.glob("lib/python*/site-packages/*")} - {"__pycache__"}
@@ -139,6 +156,33 @@ def user(tmp_path: Path) -> Iterator[Environment]:
     environment.folder.mkdir()
     yield environment
     shutil.rmtree(environment.path, ignore_errors=True)
+
+
+def test_installed_wheel_gives_the_results_of_the_checkout(tmp_path: Path) -> None:
+    """The installed command runs the README's experiment with a process per node. Nothing is downloaded."""
+    user = Environment(tmp_path / "environment", tmp_path / "empty")
+    user.folder.mkdir()
+    checkout = copy_checkout(tmp_path / "checkout", links=True)
+    user.create_from_wheel(build(checkout, "wheel"))
+    shutil.rmtree(checkout)
+    imported = user.run("python", "-c", "import decentral; print(decentral.__file__)")
+    assert Path(imported.strip()).is_relative_to(user.path)
+
+    experiment = user.folder / "my.toml"
+    experiment.write_text(EXPERIMENT, encoding="utf-8")
+    options = ("--seeds", "1", "--set", "run.max_rounds=4", "--executor", "processes")
+    user.run("decentral", "run", "my.toml", *options)
+    (run,) = user.folder.glob("results/runs/one-minute-*")
+    assert (run / "report.html").stat().st_size > 10_000
+
+    expected = dc.run(
+        experiment, seeds=[1], set={"run.max_rounds": 4}, executor="inline", out=tmp_path, report=False
+    )
+    assert expected.logs.jobs
+    for job in expected.logs.jobs:
+        output = read_reproducible_output(JobFolder(run / job.folder))
+        assert any("model" in entry for entry in output)
+        assert output == read_reproducible_output(JobFolder(expected.folder / job.folder))
 
 
 @pytest.mark.exhaustive
