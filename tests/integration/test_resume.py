@@ -56,8 +56,10 @@ def executor(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterExecut
     cluster_executor.close()
 
 
-HOLD_AT = 50
+HOLD_AT = 20
 """The round at which nodes wait, so that a job cannot finish before it is killed."""
+ROUNDS = 4 * HOLD_AT
+"""A resumed job counts to ``HOLD_AT`` again, and must not finish before the second kill either."""
 
 
 @pytest.fixture
@@ -67,11 +69,11 @@ def brake(tmp_path: Path) -> Path:
 
 
 def make_arm(name: str, brake: Path) -> Arm:
-    """Return the arm ``name`` with about 200 rounds and frequent checkpoints."""
+    """Return the arm ``name`` with about ``ROUNDS`` rounds and frequent checkpoints."""
     algorithm, settings = ARMS[name]
-    limits = {} if name == "mosaic" else {"max_rounds": None, "time_limit_s": 200 * ROUND_S}
+    limits = {} if name == "mosaic" else {"max_rounds": None, "time_limit_s": ROUNDS * ROUND_S}
     tables = {**TABLES, "data": make_slow_data(brake, HOLD_AT), "checkpoint": {"every": 1}}
-    return make_network_arm(algorithm, settings, rounds=200, run={"test_after": 8, **limits}, **tables)
+    return make_network_arm(algorithm, settings, rounds=ROUNDS, run={"test_after": 8, **limits}, **tables)
 
 
 def without_checkpoints(arm: Arm) -> Arm:
@@ -83,14 +85,17 @@ def run_and_kill_worker(
     job: Job, executor: ClusterExecutor, rng: random.Random, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Run ``job``, and kill a random worker as soon as the launcher learns of a checkpoint."""
+    agent = psutil.Process(executor.wait_for_hosts()["localhost"]["pid"])
+    has_killed = False
 
     def kill(*_: Any, **__: Any) -> None:
-        agents = psutil.Process().children()
-        agent_children = sorted(
-            (each for agent in agents for each in agent.children()), key=psutil.Process.create_time
-        )
-        workers = agent_children[-job.arm.nodes - 2 :]  # the older processes are shared by all jobs
-        os.kill(rng.choice(workers).pid, signal.SIGKILL)
+        nonlocal has_killed
+        if has_killed:  # On a busy machine, the launcher may learn of more checkpoints before the failure.
+            return
+        has_killed = True
+        children = sorted(agent.children(), key=psutil.Process.create_time)
+        workers = children[-job.arm.nodes - 2 :]  # the older processes are shared by all jobs
+        rng.choice(workers).kill()
 
     with monkeypatch.context() as patched, Interruption().installed() as interruption:
         patched.setattr(job_checkpoints, "prune_checkpoints", kill)
@@ -108,8 +113,7 @@ def prepare_resume(arm: Arm, folder: JobFolder) -> Job:
     return Job(compose_job(arm, 1), folder, checkpoint)
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("name", ARMS)
+@pytest.mark.parametrize("name", mark_exhaustive(ARMS, except_for=["mosaic"]))
 def test_resume_after_a_killed_worker_is_bit_identical(
     name: str, executor: ClusterExecutor, tmp_path: Path, brake: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,7 +146,6 @@ class AgentKiller(SilentDisplay):
             os.kill(self._pid, signal.SIGKILL)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("folder", mark_exhaustive(["shared", "apart"], except_for=["apart"]))
 @pytest.mark.parametrize(
     "name", mark_exhaustive(["mosaic", "adpsgd, 2 exchanges"], except_for=["adpsgd, 2 exchanges"])

@@ -77,16 +77,18 @@ def read_results(run: Path) -> dict[str, Any]:
     }
 
 
-def test_whole_jobs_on_hosts_are_bit_identical_to_one_machine(work: Callable[..., Path]) -> None:
-    alone = read_results(work("inline", 0))
-    for executor in ("processes", "inline"):
-        run = work(executor, 3)
-        assert read_results(run) == alone
-        placements = [job["placement"] for job in read_jobs(run).values()]
-        assert all(list(placement.values()) == ["0-7"] for placement in placements), (
-            "each job must run on one host"
-        )
-        assert len({host for placement in placements for host in placement}) > 1
+@pytest.mark.parametrize("executor", mark_exhaustive(["processes", "inline"], except_for=["inline"]))
+def test_whole_jobs_on_hosts_are_bit_identical_to_one_machine(
+    executor: str, work: Callable[..., Path]
+) -> None:
+    """In CI, the test of a lost host checks the same with a process per node."""
+    run = work(executor, 3)
+    assert read_results(run) == read_results(work("inline", 0))
+    placements = [job["placement"] for job in read_jobs(run).values()]
+    assert all(list(placement.values()) == ["0-7"] for placement in placements), (
+        "each job must run on one host"
+    )
+    assert len({host for placement in placements for host in placement}) > 1
 
 
 class KillsHost(SilentDisplay):
@@ -94,11 +96,14 @@ class KillsHost(SilentDisplay):
 
     Args:
         out: the folder that contains the run folder.
+        brake: the file that releases the jobs. The display creates it after the kill.
     """
 
-    def __init__(self, out: Path) -> None:
+    def __init__(self, out: Path, brake: Path) -> None:
         super().__init__()
-        self._out, self.killed = out, ""
+        self._out = out
+        self._brake = brake
+        self.killed = ""
 
     def progress(self, node: int, round_: int, train_loss: float | None) -> None:
         if self.killed or round_ < 10:
@@ -107,21 +112,38 @@ class KillsHost(SilentDisplay):
         (self.killed,) = self._selected.hosts
         hosts = json.loads(manifest.read_text())["hosts"]
         os.kill(next(host["pid"] for host in hosts if host["host"] == self.killed), signal.SIGKILL)
+        self._brake.touch()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("executor", mark_exhaustive(["processes", "inline"], except_for=["processes"]))
 @pytest.mark.parametrize(
-    "overrides", [(), ("checkpoint.every=5",)], ids=["from the start", "from a checkpoint"]
+    "checkpoints",
+    [
+        pytest.param((), id="from the start", marks=pytest.mark.exhaustive),
+        pytest.param(("checkpoint.every=5",), id="from a checkpoint"),
+    ],
 )
 def test_jobs_of_a_lost_host_move_to_other_hosts(
-    executor: str, overrides: tuple[str, ...], work: Callable[..., Path], tmp_path: Path
+    executor: str, checkpoints: tuple[str, ...], work: Callable[..., Path], tmp_path: Path
 ) -> None:
-    killer = KillsHost(tmp_path / f"{executor}-3-{len(overrides)}")
+    """No job can finish before the host is lost, however late the launcher learns of the progress."""
+    brake = tmp_path / "brake"
+    held = (
+        'data.name="tests.support.slow_task:Leisurely"',
+        f"data.brake={json.dumps(str(brake))}",
+        "data.hold_at=12",  # Even with three trainers, which count separately, a node stops before round 40.
+        "nodes=4",
+        "seeds=[1, 2]",
+    )
+    overrides = (*held, *checkpoints)
+    killer = KillsHost(tmp_path / f"{executor}-3-{len(overrides)}", brake)
     run = work(executor, 3, *overrides, display=killer)
     clean_up_after_killed_agent()
-    assert {job["state"] for job in read_jobs(run).values()} == {"done"}
-    assert read_results(run) == read_results(work("inline", 0))
+    jobs = read_jobs(run).values()
+    assert {job["state"] for job in jobs} == {"done"}
+    assert all(list(job["placement"].values()) == ["0-3"] for job in jobs), "each job must run on one host"
+    assert not any(killer.killed in job["placement"] for job in jobs)
+    assert read_results(run) == read_results(work("inline", 0, *held))
     assert any(
         "there is no checkpoint" in note or "resuming from checkpoint" in note for note in killer.notes
     )
