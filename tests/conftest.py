@@ -35,6 +35,7 @@ from tests.lab.lab import belongs_to_running_lab  # noqa: E402
 from tests.support import systems  # noqa: E402
 from tests.support.paths import ROOT  # noqa: E402
 from tests.support.shared_executor import processes  # noqa: E402
+from tests.support.tiers import check_exhaustive_marks  # noqa: E402
 
 # Make these fixtures available to every test. tests/lab/README.md explains those for emulated hosts.
 __all__ = ["lab3", "lab10", "processes", "slurm3", "ten_hosts", "three_hosts", "three_nodes"]
@@ -133,6 +134,11 @@ def processes_need_linux() -> Iterator[None]:
         if not systems.IS_LINUX:
             systems.skip_on_cluster_executor(monkeypatch)
         yield
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Refuse to collect a test whose ``exhaustive`` mark cancels its choice of cases for CI."""
+    check_exhaustive_marks(metafunc.definition.nodeid, metafunc.definition.iter_markers())
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -423,7 +423,7 @@ def test_report_counts_only_the_nodes_and_shows_the_server(tmp_path: Path) -> No
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("name", ["fedavg", pytest.param("centralized", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("name", ["fedavg", "centralized"])
 def test_processes_on_two_hosts_and_a_resume_give_the_inline_results(name: str, tmp_path: Path) -> None:
     config = make_algorithm_arm(
         name,

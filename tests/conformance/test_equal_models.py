@@ -106,7 +106,7 @@ def test_inline_jobs_evaluate_equal_models_once(case: str, tmp_path: Path) -> No
     "cases",
     [
         pytest.param(["all-reduce", "subset", "recomputed buffers"], id="some"),
-        pytest.param([*CASES], id="all", marks=pytest.mark.exhaustive),
+        pytest.param([*CASES], id="all"),
     ],
 )
 def test_trainers_evaluate_equal_models_once(

@@ -219,7 +219,7 @@ def test_model_stops_only_in_the_real_training_steps(folder: Path) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("where", ["algorithm", pytest.param("model", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("where", ["algorithm", "model"])
 def test_process_per_node_names_the_inline_executor(folder: Path, where: str) -> None:
     if where == "model":
         edit(folder / "mine.py", "breakpoint()", "pass")

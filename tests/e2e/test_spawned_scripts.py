@@ -137,7 +137,7 @@ experiment["data"] = quadratic
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("compare", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("compare", [False, True])
 def test_arm_linux_survives_a_library_that_ignores_the_thread_limit(compare: bool, tmp_path: Path) -> None:
     """The loss imitates the Arm Compute Library, which keeps the number of threads that it saw at first.
 

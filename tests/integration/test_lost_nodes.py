@@ -97,7 +97,7 @@ def test_job_continues_without_killed_nodes(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("name", mark_exhaustive(["mosaic", "divshare", "adpsgd"], except_for=["adpsgd"]))
+@pytest.mark.parametrize("name", ["mosaic", "divshare", "adpsgd"])
 def test_killed_nodes_on_the_real_network(name: str, tmp_path: Path) -> None:
     test_job_continues_without_killed_nodes(name, WALL_CLOCK, tmp_path, network={"name": "real"})
 
@@ -107,7 +107,7 @@ def test_killed_nodes_on_the_real_network(name: str, tmp_path: Path) -> None:
     ("clock", "tables"),
     [
         ({}, {}),
-        pytest.param(WALL_CLOCK, {}, marks=pytest.mark.exhaustive),
+        (WALL_CLOCK, {}),
         (WALL_CLOCK, {"network": {"name": "real"}}),
     ],
     ids=["emulated", "real time", "real network"],

@@ -46,7 +46,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.timeout(600)]
     "layout",
     [
         ("--spread", "runs", "--executor", "inline"),
-        pytest.param(("--spread", "nodes"), marks=pytest.mark.exhaustive),
+        ("--spread", "nodes"),
     ],
     ids=["whole jobs", "divided jobs"],
 )

@@ -134,7 +134,7 @@ def test_job_continues_from_its_checkpoint(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("spread", ["nodes", pytest.param("runs", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("spread", ["nodes", "runs"])
 def test_host_that_returns_after_the_restart_is_used_again(
     spread: str, lab3: Lab, undisturbed: Callable[[str], Output], tmp_path: Path
 ) -> None:
