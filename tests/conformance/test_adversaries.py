@@ -17,6 +17,7 @@ from tests.support.asynchronous_arms import UNEVEN_COMPUTE, initial_models, make
 from tests.support.harness import make_algorithm_arm, run
 from tests.support.optional_packages import require_package
 from tests.support.resumed_runs import assert_resume_is_identical
+from tests.support.tiers import mark_exhaustive
 
 ADVERSARIES = [3, 5]
 
@@ -56,7 +57,13 @@ def test_adaptive_attack_matches_its_closed_form(
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("name", ["epidemic", "mosaic", "divshare", "swift", "gossip", "swarm"])
+@pytest.mark.parametrize(
+    "name",
+    mark_exhaustive(
+        ["epidemic", "mosaic", "divshare", "swift", "gossip", "swarm"],
+        except_for=["epidemic", "divshare", "swarm"],
+    ),
+)
 def test_resumed_run_is_bit_identical(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     attack = {"nodes": ADVERSARIES, "attack": "tests.support.custom_rules:against"}
     assert_resume_is_identical(

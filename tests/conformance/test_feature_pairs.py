@@ -19,7 +19,9 @@ FEATURES = (
     *("adversaries", "departures", "resume", "own map", "links"),
 )
 PAIRS = list(combinations(FEATURES, 2))
-PAIRS_IN_CI = [pair for pair in PAIRS if "sampling" in pair or "norm" in pair]
+REPEATED_PAIRS = (("norm", "resume"), ("sampling", "resume"), ("sampling", "own map"))
+"""Their second feature adds nothing: every pair is resumed, and a server always chooses its own map."""
+PAIRS_IN_CI = [pair for pair in PAIRS if {"sampling", "norm"} & {*pair} and pair not in REPEATED_PAIRS]
 
 
 def load_arm(features, folder, *, server):

@@ -92,7 +92,7 @@ def test_every_key_is_generated_or_excused() -> None:
     assert keys - {table.path for table in tables} == {*VALUES, *EXCUSED, "data.name"}
 
 
-@pytest.mark.parametrize("seed", list_seeds(6, 54))
+@pytest.mark.parametrize("seed", list_seeds(4, 54))
 def test_the_executors_agree(seed: int, processes: ClusterExecutor, tmp_path: Path) -> None:
     keys = generate(seed)
     assert run_keys(keys, tmp_path / "processes", processes) == run_keys(keys, tmp_path / "inline"), keys
@@ -111,7 +111,7 @@ def kill_after_a_checkpoint(arm: Arm, job: JobFolder, seed: int, monkeypatch: py
     return False
 
 
-@pytest.mark.parametrize("seed", list_seeds(12, 108))
+@pytest.mark.parametrize("seed", list_seeds(6, 108))
 def test_a_resumed_job_agrees(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The checkpoint is automatic for the even seeds."""
     resumed = JobFolder(tmp_path / "resumed")

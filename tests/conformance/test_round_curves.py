@@ -14,6 +14,7 @@ import decentral as dc
 from decentral.launch.cli import app
 from decentral.results.plots.time_use import plot_time_use
 from decentral.results.reporting.headline import summarize_for_terminal
+from tests.support.tiers import mark_exhaustive
 
 pytestmark = pytest.mark.slow
 
@@ -79,7 +80,7 @@ def read_value(event):
     return next(value for key, value in event.items() if key.startswith("test_") and key != "test_loss")
 
 
-@pytest.mark.parametrize("rounds", [1, 4, ROUNDS])
+@pytest.mark.parametrize("rounds", mark_exhaustive([1, 4, ROUNDS], except_for=[1, ROUNDS]))
 def test_a_point_equals_the_final_result_of_runs_that_stop_at_its_round(rounds, results, tmp_path):
     stopped = run(tmp_path, arm=list_arms("ideal"), run={"max_rounds": rounds})
     curves = read_curves(results, over="rounds")

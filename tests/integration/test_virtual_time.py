@@ -59,7 +59,6 @@ IN_CI = (
     "morph",
     "mosaic",
     "topk",
-    "divshare",
     "adpsgd",
     "pingpong",
     "swift",

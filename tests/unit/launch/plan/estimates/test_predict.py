@@ -25,6 +25,7 @@ from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.launch.plan.study import build_study, without_training
 from tests.support.asynchronous_arms import make_network_arm
 from tests.support.harness import SilentDisplay, arm, events, run
+from tests.support.tiers import mark_exhaustive
 
 NETWORK = {"name": "star", "settings": {"stragglers": 4, "latency_ms": 0.01}}
 QUADRATIC = {"name": "quadratic", "settings": {"d": 203}, "partition": {"name": "iid"}}
@@ -223,7 +224,7 @@ class TestPartialModels:
 
     @pytest.mark.slow
     @pytest.mark.parametrize("compute", [{"time_per_round": 1e-4}, {"time_per_round": "match_comm"}])
-    @pytest.mark.parametrize("part", [3, 10])
+    @pytest.mark.parametrize("part", mark_exhaustive([3, 10], except_for=[3]))
     @pytest.mark.parametrize("name", ["Subsampling", "Synchronous"])
     def test_prediction_matches_the_trained_job(
         self, name: str, part: int, compute: dict[str, Any], tmp_path: Path
