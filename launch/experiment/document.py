@@ -584,7 +584,7 @@ def _build_draft(
         sweeps.append(sweep)
         own_entries.append(entries)
     _unite_sweeps(sweeps, problems)
-    swept = _unite_sweeps([*map(select_varied_entries, sweeps)], [])
+    swept = _unite_varied_entries(sweeps)
     unswept_tables = tuple(merged_tables)
     merged_tables = list(map(merge_tables, merged_tables, map(_first_sweep_values, sweeps)))
     arms: list[Arm] = []
@@ -790,6 +790,14 @@ def _read_own_sweep(label: str, table: Table, problems: Sequence[str]) -> Table:
     if errors:
         raise ConfigError([*problems, *(Problem.of(text).in_arm(label) for text in errors)])
     return sweep
+
+
+def _unite_varied_entries(sweeps: Sequence[Table]) -> Table:
+    """Return the entries that any arm varies, including the values at which other arms are held."""
+    varied = _unite_sweeps([*map(select_varied_entries, sweeps)], [])
+    entries = [(line, rows) for sweep in sweeps for line, rows in sweep.items() if line in varied]
+    outside = [{line: rows} for line, rows in entries if rows[0] not in varied[line]]
+    return _unite_sweeps([varied, *outside], [])
 
 
 def _unite_sweeps(sweeps: Sequence[Table], problems: list[str]) -> Table:

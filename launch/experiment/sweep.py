@@ -163,14 +163,16 @@ def _expand_sweep(draft: Draft) -> tuple[tuple[Arm, ...], dict[str, Variant], se
     arms: list[Arm] = []
     variants: dict[str, Variant] = {}
     problems_by_arm: dict[str, list[str]] = {}
+    swept = {key for line in draft.sweep for key in split_sweep_keys(line)}
     for base, table, sweep, grid in zip(draft.arms, draft.tables, draft.sweeps, grids, strict=True):
-        # An arm that is held at one scenario is still compared with the other arms of that scenario.
+        # The name of an arm shows the scenario at which it is held, but no held hyperparameter.
         lines = [*select_varied_entries(sweep), *filter(is_scenario, draft.sweep)]
-        varied = {key for line in lines for key in split_sweep_keys(line)}
+        named = {key for line in lines for key in split_sweep_keys(line)}
         for combination in product(*grid):
             assigned = {key: value for assignment in combination for key, value in assignment.items()}
-            values = {key: value for key, value in assigned.items() if key in varied}
-            settings = {**table, "name": name_variant(base.name, values, draft.sweep)}
+            values = {key: value for key, value in assigned.items() if key in swept}
+            shown = {key: value for key, value in values.items() if key in named}
+            settings = {**table, "name": name_variant(base.name, shown, draft.sweep)}
             for key, value in assigned.items():
                 settings = merge_tables(settings, nest_value(key.split("."), value))
             arm, arm_problems = validate_arm(settings)

@@ -13,7 +13,7 @@ from decentral.launch.experiment.document import built_in_experiments, merge_tab
 from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.advice.notes import collect_notes
 from decentral.launch.plan.study import load_study_file
-from decentral.results.reading.scenarios import group_arms
+from decentral.results.reading.scenarios import group_arms, read_swept_values
 from decentral.toml_text import format_entries, format_toml
 from tests.support.random_experiments import VALUES
 
@@ -66,6 +66,9 @@ def test_an_arm_can_be_held_at_one_value(line, overrides):
     assert list_rates(experiment, "Tuned") == [0.001, 0.1]
     assert experiment.tune is not None
     assert list_remarks(experiment) == []
+    # Without its value, a report would show the arm as one that does not depend on the learning rate.
+    assert read_swept_values(experiment.resolved(), "No feedback") == {"train.lr": 0.03}
+    assert experiment.sweep == {"train.lr": [0.001, 0.03, 0.1]}
 
 
 def test_an_option_of_one_arm_narrows_keys_that_vary_together():
@@ -100,6 +103,12 @@ def test_an_arm_that_is_held_at_one_scenario_is_compared_within_it():
     groups = group_arms(experiment.resolved(), [arm.name for arm in experiment.arms])
     found = {scenario["network.fast_mbps"]: {name[:2] for name in arms} for scenario, arms in groups}
     assert found == {10: {"Tu", "No"}, 60: {"No"}}
+
+
+def test_the_sweep_includes_a_scenario_that_only_a_held_arm_has():
+    text = BASE + 'network = "star"\nsweep."network.fast_mbps" = [60, 10]\n' + ARMS
+    assert load(text, "arm.Tuned.network.fast_mbps=10").sweep["network.fast_mbps"] == [60, 10]
+    assert load(text, "arm.Tuned.network.fast_mbps=20").sweep["network.fast_mbps"] == [10, 20, 60]
 
 
 def test_a_file_that_leaves_nothing_to_tune_is_still_valid():
