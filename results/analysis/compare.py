@@ -144,7 +144,8 @@ def summarize_curves(run: Run) -> pd.DataFrame:
 
     Papers often report these values instead of the final result. Both use the mean over nodes and exclude the
     evaluation of the initial model. The best evaluation may be the final one, even if the final evaluation is
-    not a point of the learning curve. In a synchronous arm, the last ten are those of each node's own rounds.
+    not a point of the learning curve. In a synchronous arm without a time limit, the last ten are those of
+    each node's own rounds.
 
     Returns:
         A table with arm, seed, ``node_avg_best`` (the lowest value if lower is better) and
@@ -164,8 +165,12 @@ def summarize_curves(run: Run) -> pd.DataFrame:
 
 
 def _select_last_evaluations(run: Run, by_time: pd.DataFrame) -> pd.DataFrame:
-    """Return the complete rows of ``by_time``, or those of the last rounds for a synchronous arm."""
+    """Return the complete rows of ``by_time``, or those of the last rounds for a synchronous arm.
+
+    An arm with a time limit uses times, because its last ten rounds may cover most of a slow job.
+    """
     timed_arms = metrics.find_asynchronous_arms(run) | {job.arm for job in run.jobs if job.presences}
+    timed_arms |= {arm for arm, tables in run.settings.items() if tables.get("run", {}).get("time_limit_s")}
     rows = select_first_per_round(run)
     usual_samples = rows.groupby(NODE, observed=True)["samples"].transform("first")
     has_usual_samples = ~rows["final"] | (rows["samples"] == usual_samples)
