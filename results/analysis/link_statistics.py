@@ -17,6 +17,7 @@ import numpy.typing as npt
 import pandas as pd
 
 from decentral.results.analysis.metrics import select_last_counters
+from decentral.results.analysis.round_curves import find_last_rounds
 from decentral.results.analysis.statistics import (
     average_over_seeds,
 )
@@ -142,12 +143,11 @@ def summarize_utilization(run: Run) -> pd.DataFrame:
 def average_staleness(run: Run) -> pd.DataFrame:
     """Return the mean staleness (age in rounds) of the aggregated messages, per arm, seed and round.
 
-    The column ``nodes`` counts the nodes that logged a staleness in that round. A job's rows end with the
-    last round of its slowest node, because later rounds would describe only the fast nodes.
+    The column ``nodes`` counts the nodes that logged a staleness in that round. A job's rows end as its
+    other curves over rounds do, because later rounds would describe only the fast nodes.
     """
-    last = run.rounds.groupby(NODE, observed=True)["round"].transform("max")
-    common = last.groupby([run.rounds[name] for name in JOB], observed=True).transform("min")
-    rounds = run.rounds[(run.rounds["round"] <= common) | run.rounds["arm"].isin(run.server_model_arms)]
+    rounds = run.rounds.join(find_last_rounds(run, run.rounds), on=JOB)
+    rounds = rounds[(rounds["round"] <= rounds["end"]) | rounds["arm"].isin(run.server_model_arms)]
     groups = rounds.groupby([*JOB, "round"], observed=True, sort=True)["staleness"]
     table = groups.mean().to_frame()
     table["nodes"] = groups.count()

@@ -73,8 +73,8 @@ def aggregate_by_own_round(run: Run) -> pd.DataFrame:
     return metrics.join_averaged_model(run, table, _interpolate(averages, points, JOB, _OBSERVED), keys)
 
 
-def _list_points(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
-    """Return the rounds of each job's curve: those at which any node of its arm was evaluated."""
+def find_last_rounds(run: Run, rows: pd.DataFrame) -> pd.Series[float]:
+    """Return each job's last round in ``rows``: of its slowest node that is never offline, or the median."""
     last = rows.groupby(NODE, observed=True)["round"].max()
     leaving = [
         (job.arm, job.seed, node)
@@ -84,13 +84,17 @@ def _list_points(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
     ]
     is_absent = last.index.isin([*leaving, *run.away[NODE].itertuples(index=False, name=None)])
     ends = last.mask(is_absent).groupby(JOB, observed=True).min()
-    ends = ends.fillna(last.groupby(JOB, observed=True).median()).rename("end")
+    return ends.fillna(last.groupby(JOB, observed=True).median()).rename("end")
+
+
+def _list_points(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
+    """Return the rounds of each job's curve: those at which any node of its arm was evaluated."""
     parts = [rows[["arm", "round"]].iloc[:0]]
     for _, arm_rows in rows.groupby("arm", observed=True):
         rounds = arm_rows[["arm", "round"]].drop_duplicates().sort_values("round")
         count = max(_MAX_POINTS, arm_rows.groupby(["seed", "node"]).size().max())
         parts.append(rounds.iloc[np.unique(np.linspace(0, len(rounds) - 1, count).round().astype(np.int64))])
-    points = ends.reset_index().merge(pd.concat(parts), on="arm")
+    points = find_last_rounds(run, rows).reset_index().merge(pd.concat(parts), on="arm")
     return points.loc[points["round"] <= points["end"], [*JOB, "round"]]
 
 
