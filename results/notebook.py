@@ -36,7 +36,7 @@ from decentral.results.plots.labels import choose_fonts
 from decentral.results.plots.style import (
     Format,
     PaperFigure,
-    add_arm_legend,
+    add_column_legend,
     avoid_used_color,
     draw_curve,
     encode_figure,
@@ -295,7 +295,7 @@ class Results:
         if over == "time":
             shade_offline_periods(axes, run)
         if width == "column":  # A legend inside such small axes would hide the curves.
-            add_arm_legend(cast(PaperFigure, axes.figure), drawn)
+            add_column_legend(cast(PaperFigure, axes.figure), drawn)
         else:
             axes.legend(handles=axes.get_legend_handles_labels()[0])
         choose_fonts(axes)

@@ -48,6 +48,7 @@ GRAY = "#555555"
 SEEDS_DRAWN = range(2, 6)
 COLUMN_INCHES = (3.15, 2.5)
 """The size of a figure for one column. Common styles have columns of at least this width."""
+_MIN_PLOT_INCHES = 2.0
 _LEGEND_ROW_WIDTH = 86
 _MAX_TINT = 0.55
 """The fraction of white in the palest shade of an arm's color, which its first swept value gets."""
@@ -451,6 +452,15 @@ def add_arm_legend(figure: Figure, styles: Sequence[ArmStyle]) -> None:
                 return
             legend.remove()
             columns -= 1
+
+
+def add_column_legend(figure: Figure, styles: Sequence[ArmStyle]) -> None:
+    """Add a legend of the arms to a figure for one column, which grows if the legend has many rows."""
+    add_arm_legend(figure, styles)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", _MISSING_GLYPH_WARNING)
+        legend_inches = figure.legends[-1].get_window_extent().height / figure.dpi
+    figure.set_figheight(max(COLUMN_INCHES[1], _MIN_PLOT_INCHES + legend_inches))
 
 
 def _fits_width(legend: Legend, figure: Figure) -> bool:

@@ -12,6 +12,8 @@ from typer.testing import CliRunner
 
 import decentral as dc
 from decentral.launch.cli import app
+from decentral.results.analysis.link_statistics import average_staleness
+from decentral.results.analysis.metrics import select_aligned_rows
 from decentral.results.plots.time_use import plot_time_use
 from decentral.results.reporting.headline import summarize_for_terminal
 from tests.support.tiers import mark_exhaustive
@@ -129,6 +131,20 @@ def test_a_node_that_is_mostly_offline_does_not_end_the_curve(offline, tmp_path)
         run={"time_limit_s": 20.0, "test_every_s": 1.0},
     )
     assert read_curves(results, over="rounds")["Async"][-1, 0] >= 18
+    assert average_staleness(results.logs)["round"].max() >= 18
+
+
+def test_with_a_time_limit_the_last_ten_are_times_and_not_rounds(tmp_path):
+    limits = {"time_limit_s": 30.0, "test_every_s": 0.25}
+    results = run(tmp_path, arm=list_arms("slow")[2:], seeds=[1], run=limits)
+    logs = read_logs(results, "Mosaic slow", 1)
+    # The nodes end at different times, so their final evaluations are no point of the curve.
+    logs = [[each for each in log if each["event"] == "evaluation" and not each["final"]] for log in logs]
+    times_s = sorted(set(select_aligned_rows(results.logs)["point"]))[-10:]
+    latest = [[each for each in log if each["time_s"] <= time_s][-1] for log in logs for time_s in times_s]
+    assert len({each["round"] for each in latest}) < 8
+    expected = fmean(map(read_value, latest))
+    assert results.summary.loc["Mosaic slow", "node_avg_last10"] == pytest.approx(expected)
 
 
 def test_the_averaged_model_has_its_last_round_on_every_network(results):
@@ -197,6 +213,15 @@ def test_a_figure_for_one_column_has_large_text_and_only_the_means(results):
     assert min(text.get_fontsize() for text in figure.findobj(Text) if text.get_text()) >= 8
     assert figure.get_tightbbox().width <= 3.15
     assert len(axes.lines) == len(results.summary)
+
+
+def test_a_figure_for_one_column_grows_with_its_legend(tmp_path):
+    sweep = {"train.lr": [0.001 * (1 + each) for each in range(12)]}
+    arms = [{"name": "A method with a long name", "algorithm": "localsgd"}]
+    axes = run(tmp_path, arm=arms, sweep=sweep, seeds=[1], run={"max_rounds": 2}).plot(width="column")
+    axes.figure.draw_without_rendering()
+    assert axes.bbox.height / axes.figure.dpi > 1.3
+    assert axes.figure.legends[0].get_window_extent().y0 >= axes.bbox.y1
 
 
 @pytest.mark.exhaustive
