@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from decentral.files.atomic_write import DISK_FULL
+from decentral.files.atomic_write import DISK_FULL, OTHER_FOLDER_ADVICE
 from decentral.launch import protocol
 from decentral.launch.run_folder.manifest import Job, Outcome
 
@@ -28,6 +28,7 @@ class _Key(NamedTuple):
 @dataclass
 class _Attempt:
     failed_host: str | None = None  # the host that has reported the first error
+    is_agent_error: bool = False  # whether that error came from the agent, and not from a worker
     trained: set[str] = field(default_factory=set)  # the hosts on which a node has finished a round
     shared_disks: set[str] = field(default_factory=set)  # the hosts that write to the run folder
 
@@ -58,8 +59,9 @@ class HostFaults:
                 pass
             case (
                 protocol.Failed(timed_out=False, deadlock=False) | protocol.Exited() | protocol.ErrorReport()
-            ):
-                attempt.failed_host = attempt.failed_host or host
+            ) if attempt.failed_host is None:
+                attempt.failed_host = host
+                attempt.is_agent_error = isinstance(message, protocol.ErrorReport)
 
     def select_hosts(self, job: Job, names: Iterable[str], *, is_split: bool = False) -> list[str]:
         """Return those of the hosts ``names`` that ``job`` should use. This is all of them if all are bad."""
@@ -78,9 +80,14 @@ class HostFaults:
         return [name for name in names if name not in self.bad_hosts and key not in self._causes[name]]
 
     def find_full_disk(self, job: Job, outcome: Outcome) -> str | None:
-        """Return the host whose own disk was too full for the failed ``job``, or None."""
+        """Return the host whose own disk was too full for the failed ``job``, or None.
+
+        An error of the user's algorithm does not count, because it may concern any other disk.
+        """
         attempt = self._attempts[_identify(job)]
-        is_full = attempt.failed_host not in attempt.shared_disks and DISK_FULL.search(outcome.cause or "")
+        cause = outcome.cause or ""
+        is_own_write = attempt.is_agent_error or OTHER_FOLDER_ADVICE in cause
+        is_full = is_own_write and DISK_FULL.search(cause) and attempt.failed_host not in attempt.shared_disks
         return attempt.failed_host if is_full else None
 
     def suspect_host(self, job: Job, outcome: Outcome) -> bool:

@@ -244,6 +244,18 @@ def test_a_host_whose_own_disk_is_full_gets_no_more_jobs(has_own_disk, whole, fl
     assert any("a" in loop.hosts for loop in fleet.loops[1:]) != has_own_disk
 
 
+def test_an_algorithm_that_fills_another_disk_costs_no_host(fleet):
+    start_hosts(fleet, "abc", whole=True, cores=1)
+    assert "a" in fleet.start_job()
+    cause = "node 0 failed after round 2: OSError: [Errno 28] No space left on device"
+    loaded = protocol.JobLoaded(0, (0.0, "", ""), [], separate_folder=True)
+    fleet.send("a", 1, [loaded, protocol.RoundDone(0, 1, None), protocol.Failed(0, cause)])
+    fleet.loops[0].end("failed", cause, 4)
+    assert not fleet.wait_for_outcome().host_lost
+    assert run_jobs(fleet, 9, lambda name: []) == ["done"] * 9
+    assert any("a" in loop.hosts for loop in fleet.loops[1:])
+
+
 def test_a_disk_that_is_full_before_the_job_has_loaded_is_recognized(fleet):
     start_hosts(fleet, "abc", whole=True, cores=1)
     assert "a" in fleet.start_job()
