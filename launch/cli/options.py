@@ -153,7 +153,7 @@ def _declare_run_options(
         False,
         "--send-data",
         help="Copy the whole data folder (DECENTRAL_DATA) to hosts that have no data folder configured. "
-        "Also copy the large files that your code reads beside its modules.",
+        "Also copy the large files that your code reads or names beside its modules.",
     ),
     strict: Annotated[bool, OptionRule(repeat_on_resume=True)] = typer.Option(
         False,

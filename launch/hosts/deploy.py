@@ -227,7 +227,7 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
     )
     check_space = partial(_check_disk_space, facts, software, extras, pip=pip, copy=PACKAGES in copies)
     # A host without nodes must not stop the run. If an observer fails there, its job moves elsewhere.
-    if skips_datasets := not host.share and any(check_space(sum(dataset_bytes.values()))):
+    if skips_datasets := not host.share and any(check_space(dataset_bytes)):
         datasets, dataset_copies, dataset_bytes = _plan_datasets(facts, ())
     copies |= data_copy | dataset_copies
     cache = None if host.folder is None else f"{folder}/{remote.CACHE_FOLDER}"
@@ -244,7 +244,7 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
         datasets,
     )
     missing = [*copies, *([PACKAGES] if pip else [])]
-    problems += [*_find_obstacles(kind, folder, missing, facts)] or check_space(sum(dataset_bytes.values()))
+    problems += [*_find_obstacles(kind, folder, missing, facts)] or check_space(dataset_bytes)
     return DeploymentPlan(
         host,
         paths,
@@ -266,7 +266,9 @@ def _list_missing_files(facts: Mapping[str, Any], software: Software, *, copied:
     """Yield a phrase for each file that the user's code reads, and that a host will lack."""
     if copied and not software.own_datasets:
         for root, name in software.user_modules.large_files:
-            yield f"{Path(root, name)}, which is too large to be copied with your code; add --send-data"
+            large = Path(root, name)
+            cause = "has files that are not" if large.is_dir() else "is too large to be"
+            yield f"{large}, which {cause} copied with your code; if the jobs read it, add --send-data"
     for path in facts.get("missing_paths", ()):
         advice = f"put it beside your module, and open it as Path(__file__).parent / {Path(path).name!r}"
         if Path(path).is_absolute():
@@ -395,7 +397,7 @@ def _check_disk_space(
     facts: Mapping[str, Any],
     software: Software,
     extras: ExtraPackages | None,
-    dataset_bytes: int,
+    dataset_bytes: Mapping[str, int],
     *,
     pip: bool,
     copy: bool,
@@ -419,7 +421,8 @@ def _check_disk_space(
     contents = ["packages"] if needed_bytes else []
     if dataset_bytes:
         contents.append("datasets")
-        needed_bytes += dataset_bytes * 9 // 8
+        needed_bytes += sum(dataset_bytes.values()) * 9 // 8
+        hint += f". The largest copy of data is {max(dataset_bytes, key=dataset_bytes.__getitem__)}"
     if facts["disk_free"] < needed_bytes:
         free = f"{facts['folder']} has only {facts['disk_free'] >> 20} MiB free"
         yield f"its {join_with_and(contents)} need {_format_mib(needed_bytes)}, but {free}; {hint}"

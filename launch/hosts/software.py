@@ -221,7 +221,9 @@ class Software:
 def collect_software(jobs: Sequence[JobSpec], user_modules: UserModules, *, send_data: bool) -> Software:
     """Return what the hosts need for ``jobs``. ``send_data`` is the option ``--send-data``."""
     own = tuple(
-        describe_dataset(f"./{name}", Path(root), map(Path, list_module_files(Path(root, name))))
+        describe_dataset(
+            f"./{name}", Path(root), map(Path, list_module_files(Path(root, name), follow_links=True))
+        )
         for root, name in user_modules.large_files
         if send_data
     )

@@ -49,6 +49,7 @@ MAX_OPENED_BYTES = 10 * 2**20
 MAX_OPENED_FILES = 100
 """If the modules open more files than this in one folder, the files count as a dataset."""
 _MAY_HOLD_SECRET = "it may hold a secret"
+_NOT_DATA = re.compile(r"\.|(readme|license)(\.\w+)?$", re.IGNORECASE)
 _SECRET = re.compile(
     r"secret|credential|passw|(?<![a-z])(token|auth|api.?keys?|keys?)(?![a-z])|netrc|id_(rsa|ed25519|ecdsa)"
     r"|\.(env|pem|p12|pfx)$",
@@ -211,7 +212,9 @@ class Inventory:
         files, omitted = select_files(paths, {root}, root)
         listed = {Path(folder.path) for folder in self._find_data_folders({root, *self.roots.values()})}
         listed = {folder for folder in listed if folder.is_relative_to(root)}
-        omitted += _describe_data_folders(listed, {*files}, omitted, {root}, root)
+        entries = (path for folder in listed if os.access(folder, os.R_OK) for path in folder.iterdir())
+        unneeded = {path for path in entries if _NOT_DATA.match(path.name)}
+        omitted += _describe_data_folders(listed, {*files, *unneeded}, omitted, {root}, root)
         places = {each["place"] for each in omitted if each["reason"] != _MAY_HOLD_SECRET}
         return sorted(places - {*self.roots})
 
@@ -221,12 +224,15 @@ class Inventory:
         A path that the code has written relative to the working folder stays relative.
         """
         roots = {root.resolve() for root in self.roots.values()}
+
+        def is_beside_code(path: Path) -> bool:  # It may be a link to another place, or lie behind one.
+            return any(each.is_relative_to(root) for each in (path, path.resolve()) for root in roots)
+
         paths = {
             Path(file.path)
             for file in self._opened
             if os.path.isabs(file.written_as)
-            if file.written_as in self._strings
-            or not any(map(Path(file.path).resolve().is_relative_to, roots))
+            if file.written_as in self._strings or not is_beside_code(Path(file.path))
         }
         visible = (path for path in _select_outermost(paths) if not _may_be_secret(path, Path(path.anchor)))
         relative = {

@@ -165,13 +165,17 @@ def locate_module(name: str) -> Module | None:
     return Module(name, root, tuple(files), hash_files({str(root): files}))
 
 
-def list_module_files(location: Path) -> list[str]:
+def list_module_files(location: Path, *, follow_links: bool = False) -> list[str]:
     """Return the sorted files of the module or package at ``location``, relative to its parent folder.
 
-    Hidden files and ``__pycache__`` folders are left out.
+    Hidden files and ``__pycache__`` folders are left out. So are linked folders, unless ``follow_links`` is
+    true and the link does not lead back to a folder that contains it.
     """
     found = [location.name] if location.is_file() else []
-    for folder, subfolders, names in os.walk(location):
+    for folder, subfolders, names in os.walk(location, followlinks=follow_links):
+        if follow_links and Path(folder).resolve() in map(Path.resolve, Path(folder).parents):
+            subfolders.clear()
+            continue
         subfolders[:] = [name for name in subfolders if not name.startswith(".") and name != "__pycache__"]
         relative = Path(folder).relative_to(location.parent).as_posix()
         found += [

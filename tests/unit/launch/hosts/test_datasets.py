@@ -131,6 +131,7 @@ def test_a_dataset_that_is_edited_without_a_change_in_size_gets_a_new_copy(data:
 def test_a_full_disk_is_refused_before_the_copy(tmp_path: Path) -> None:
     (problem,) = plan_elsewhere(need(Femnist()), tmp_path, disk_free=5).problems
     assert problem.startswith("its datasets need 1 MiB, but")
+    assert "The largest copy of data is the dataset " in problem
 
 
 def test_a_host_without_nodes_needs_no_room_for_a_dataset(tmp_path: Path) -> None:

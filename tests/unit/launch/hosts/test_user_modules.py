@@ -14,6 +14,7 @@ from decentral.errors import ConfigError, PreflightError
 from decentral.launch.experiment.document import read_experiment
 from decentral.launch.experiment.schema import Arm
 from decentral.launch.experiment.sweep import expand_draft
+from decentral.launch.hosts.software import collect_software
 from decentral.launch.plan.study import build_study, load_study_file
 from decentral.launch.user_code import user_modules
 from tests.support.custom_algorithm import ALGORITHM, EXPERIMENT, HELPER, write_custom_experiment
@@ -147,3 +148,35 @@ def test_modules_are_copied_once_and_restored_if_modified_on_the_host(
     assert (code_folder / "my_rumor.py").read_text() == ALGORITHM
     (without,) = lab.deploy(host)
     assert not Path(without.code, "my_rumor.py").exists()
+
+
+def read_data_folder(folder: Path) -> user_modules.UserModules:
+    """Let a module of the experiment in ``folder`` read all CSV files in its folder ``data``."""
+    with (folder / "my_average.py").open("a") as module:
+        module.write("import glob, pathlib\nDATA = pathlib.Path(__file__).parent / 'data'\n")
+        module.write(
+            "[pathlib.Path(path).read_text() for path in glob.glob(f'{DATA}/**/*.csv', recursive=True)]\n"
+        )
+    return user_modules.find_user_modules(load_arms(folder))
+
+
+@pytest.mark.parametrize(("unread", "lacking"), [("README.txt", []), (".DS_Store", []), ("1.png", ["data"])])
+def test_a_data_folder_is_incomplete_only_if_unread_data_remains(experiment_folder, unread, lacking) -> None:
+    (experiment_folder / "data").mkdir()
+    for name in ("a.csv", unread):
+        (experiment_folder / "data" / name).write_text("0")
+    assert [name for _, name in read_data_folder(experiment_folder).large_files] == lacking
+
+
+@pytest.mark.linux
+def test_send_data_copies_linked_folders_and_warns_about_none(experiment_folder, tmp_path) -> None:
+    (tmp_path / "elsewhere").mkdir()
+    (tmp_path / "elsewhere" / "b.csv").write_text("0")
+    (experiment_folder / "data").mkdir()
+    (experiment_folder / "data" / "1.png").write_text("0")
+    (experiment_folder / "data" / "site").symlink_to(tmp_path / "elsewhere")
+    found = read_data_folder(experiment_folder)
+    (tmp_path / "elsewhere" / "back").symlink_to(experiment_folder / "data")
+    (dataset,) = collect_software([], found, send_data=True).own_datasets
+    assert list(dataset.files) == ["data/1.png", "data/site/b.csv"]
+    assert found.fixed_paths == ()
