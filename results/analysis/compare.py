@@ -144,8 +144,8 @@ def summarize_curves(run: Run) -> pd.DataFrame:
 
     Papers often report these values instead of the final result. Both use the mean over nodes and exclude the
     evaluation of the initial model. The best evaluation may be the final one, even if the final evaluation is
-    not a point of the learning curve. In a synchronous arm without a time limit, the last ten are those of
-    each node's own rounds.
+    not a point of the learning curve. The last ten are each node's own rounds if all arms have common rounds,
+    and else points in time. Two rules in one table would compare the arms over different periods.
 
     Returns:
         A table with arm, seed, ``node_avg_best`` (the lowest value if lower is better) and
@@ -154,7 +154,8 @@ def summarize_curves(run: Run) -> pd.DataFrame:
     """
     rows = metrics.select_aligned_rows(run)
     table = metrics.aggregate_nodes(run, rows[rows["point"] > 0], [*JOB, "point"])
-    jobs = _select_last_evaluations(run, table).groupby(JOB, observed=True)
+    points = _aggregate_last_rounds(run) if _has_common_rounds(run) else table
+    jobs = points[points["complete"]].groupby(JOB, observed=True)
     finals = metrics.aggregate_nodes(run, metrics.select_final_rows(run.evaluations), JOB)
     values = pd.concat([rows[[*JOB, "node_avg"]] for rows in (table, finals)]).set_index(JOB)["node_avg"]
     best = values.groupby(JOB, observed=True).agg("min" if run.metric.higher_is_better is False else "max")
@@ -164,22 +165,21 @@ def summarize_curves(run: Run) -> pd.DataFrame:
     ).reset_index()
 
 
-def _select_last_evaluations(run: Run, by_time: pd.DataFrame) -> pd.DataFrame:
-    """Return the complete rows of ``by_time``, or those of the last rounds for a synchronous arm.
+def _has_common_rounds(run: Run) -> bool:
+    """Return whether all arms are synchronous, have no time limit, and keep their nodes."""
+    has_time_limit = any(tables.get("run", {}).get("time_limit_s") for tables in run.settings.values())
+    has_absent_nodes = any(job.presences for job in run.jobs)
+    return not (has_time_limit or has_absent_nodes or metrics.find_asynchronous_arms(run))
 
-    An arm with a time limit uses times, because its last ten rounds may cover most of a slow job.
-    """
-    timed_arms = metrics.find_asynchronous_arms(run) | {job.arm for job in run.jobs if job.presences}
-    timed_arms |= {arm for arm, tables in run.settings.items() if tables.get("run", {}).get("time_limit_s")}
+
+def _aggregate_last_rounds(run: Run) -> pd.DataFrame:
+    """Return the statistics over nodes of each node's last ten evaluated rounds."""
     rows = select_first_per_round(run)
     usual_samples = rows.groupby(NODE, observed=True)["samples"].transform("first")
     has_usual_samples = ~rows["final"] | (rows["samples"] == usual_samples)
-    rows = rows[~rows["arm"].isin(timed_arms) & (rows["round"] > 0) & has_usual_samples]
+    rows = rows[(rows["round"] > 0) & has_usual_samples]
     rows = rows.assign(point=-rows.groupby(NODE, observed=True).cumcount(ascending=False))
-    by_round = metrics.aggregate_nodes(run, rows[rows["point"] > -LAST_EVALUATIONS], [*JOB, "point"])
-    parts = [by_time[by_time["arm"].isin(timed_arms)], by_round]
-    table = pd.concat([part for part in parts if len(part)] or parts[:1])
-    return table[table["complete"]]
+    return metrics.aggregate_nodes(run, rows[rows["point"] > -LAST_EVALUATIONS], [*JOB, "point"])
 
 
 @lru_cache(maxsize=1)

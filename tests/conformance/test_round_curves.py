@@ -134,13 +134,18 @@ def test_a_node_that_is_mostly_offline_does_not_end_the_curve(offline, tmp_path)
     assert average_staleness(results.logs)["round"].max() >= 18
 
 
-def test_with_a_time_limit_the_last_ten_are_times_and_not_rounds(tmp_path):
-    limits = {"time_limit_s": 30.0, "test_every_s": 0.25}
-    results = run(tmp_path, arm=list_arms("slow")[2:], seeds=[1], run=limits)
+@pytest.mark.parametrize(
+    ("limit", "others"),
+    [({"time_limit_s": 30.0}, []), ({"max_rounds": 15}, [{"name": "Async", "algorithm": "adpsgd"}])],
+    ids=["with a time limit", "beside an asynchronous arm"],
+)
+def test_the_last_ten_are_times_unless_all_arms_have_common_rounds(limit, others, tmp_path):
+    arms = [*list_arms("slow")[2:], *others]
+    results = run(tmp_path, arm=arms, seeds=[1], run=limit | {"test_every_s": 0.25})
     logs = read_logs(results, "Mosaic slow", 1)
     # The nodes end at different times, so their final evaluations are no point of the curve.
     logs = [[each for each in log if each["event"] == "evaluation" and not each["final"]] for log in logs]
-    times_s = sorted(set(select_aligned_rows(results.logs)["point"]))[-10:]
+    times_s = sorted(set(select_aligned_rows(results.logs).query("arm == 'Mosaic slow'")["point"]))[-10:]
     latest = [[each for each in log if each["time_s"] <= time_s][-1] for log in logs for time_s in times_s]
     assert len({each["round"] for each in latest}) < 8
     expected = fmean(map(read_value, latest))
