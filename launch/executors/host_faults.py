@@ -28,7 +28,6 @@ class _Key(NamedTuple):
 @dataclass
 class _Attempt:
     failed_host: str | None = None  # the host that has reported the first error
-    is_agent_error: bool = False  # whether that error came from the agent, and not from a worker
     trained: set[str] = field(default_factory=set)  # the hosts on which a node has finished a round
     shared_disks: set[str] = field(default_factory=set)  # the hosts that write to the run folder
 
@@ -59,9 +58,8 @@ class HostFaults:
                 pass
             case (
                 protocol.Failed(timed_out=False, deadlock=False) | protocol.Exited() | protocol.ErrorReport()
-            ) if attempt.failed_host is None:
-                attempt.failed_host = host
-                attempt.is_agent_error = isinstance(message, protocol.ErrorReport)
+            ):
+                attempt.failed_host = attempt.failed_host or host
 
     def select_hosts(self, job: Job, names: Iterable[str], *, is_split: bool = False) -> list[str]:
         """Return those of the hosts ``names`` that ``job`` should use. This is all of them if all are bad."""
@@ -82,13 +80,12 @@ class HostFaults:
     def find_full_disk(self, job: Job, outcome: Outcome) -> str | None:
         """Return the host whose own disk was too full for the failed ``job``, or None.
 
-        An error of the user's algorithm does not count, because it may concern any other disk.
+        Only decentral's own writes count, because an error of the user's code may concern any other disk.
         """
         attempt = self._attempts[_identify(job)]
         cause = outcome.cause or ""
-        is_own_write = attempt.is_agent_error or OTHER_FOLDER_ADVICE in cause
-        is_full = is_own_write and DISK_FULL.search(cause) and attempt.failed_host not in attempt.shared_disks
-        return attempt.failed_host if is_full else None
+        is_full = OTHER_FOLDER_ADVICE in cause and DISK_FULL.search(cause)
+        return attempt.failed_host if is_full and attempt.failed_host not in attempt.shared_disks else None
 
     def suspect_host(self, job: Job, outcome: Outcome) -> bool:
         """Record that ``job`` has failed with ``outcome``, and return whether its host may be the cause."""

@@ -256,10 +256,21 @@ def test_an_algorithm_that_fills_another_disk_costs_no_host(fleet):
     assert any("a" in loop.hosts for loop in fleet.loops[1:])
 
 
+def test_a_task_that_fills_another_disk_while_it_loads_costs_no_host(fleet):
+    start_hosts(fleet, "abc", whole=True, cores=1)
+    assert "a" in fleet.start_job()
+    cause = "model() failed with OSError: [Errno 28] No space left on device"
+    fleet.send("a", 1, [protocol.ErrorReport(cause)])
+    fleet.loops[0].end("failed", cause, 4)
+    fleet.wait_for_outcome()
+    assert run_jobs(fleet, 9, lambda name: []) == ["done"] * 9
+    assert any("a" in loop.hosts for loop in fleet.loops[1:])
+
+
 def test_a_disk_that_is_full_before_the_job_has_loaded_is_recognized(fleet):
     start_hosts(fleet, "abc", whole=True, cores=1)
     assert "a" in fleet.start_job()
-    cause = "cannot start the nodes: [Errno 28] No space left on device"
+    cause = str(make_write_error(Path("/scratch/job"), OSError(errno.ENOSPC, "No space left on device")))
     fleet.send("a", 1, [protocol.ErrorReport(cause)])
     fleet.loops[0].end("failed", cause, 4)
     assert fleet.wait_for_outcome().host_lost
