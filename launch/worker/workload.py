@@ -308,12 +308,13 @@ def _decide_role(workload: Workload, number: int) -> _Role:
     world, run = workload.world, workload.run
     is_node = not workload.is_server(number)
     is_adversary = number in world.adversaries
+    has_evaluated_model = not world.evaluates_server if is_node else world.evaluates_server
     return _Role(
         is_server=not is_node,
         is_adversary=is_adversary,
         has_samples=is_node or world.centralized,
-        trains=is_node != world.centralized,
-        is_evaluated=is_node != world.evaluates_server and not is_adversary,
+        trains=not world.centralized if is_node else world.centralized,
+        is_evaluated=has_evaluated_model and not is_adversary,
         timeline=world.timeline if is_node else None,
         privacy=world.privacy if is_node else None,
         schedule=Schedule(
