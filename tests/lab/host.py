@@ -15,7 +15,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.lab.clock import build_clock_library
-from tests.lab.commands import COMMAND_TIMEOUT_S, LabError, make_environment
+from tests.lab.commands import (
+    COMMAND_TIMEOUT_S,
+    LabError,
+    format_ssh_environment,
+    list_kernel_variables,
+    make_environment,
+)
 from tests.lab.network import Network
 
 INIT = Path(__file__).with_name("init.py")
@@ -73,7 +79,7 @@ class Host:
         """Return a command line that runs ``command`` on this host with root's login environment."""
         namespaces = ["--mount", "--uts", "--ipc", "--net", "--pid", "--time"]
         variables = ["HOME=/root", "USER=root", "LANG=C.UTF-8", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"]
-        login = ["env", "-i", "-C", "/root", *variables]
+        login = ["env", "-i", "-C", "/root", *variables, *list_kernel_variables()]
         return ["nsenter", "-t", str(self.init), *namespaces, "--", *login, *command]
 
     def processes(self) -> list[Process]:
@@ -136,7 +142,9 @@ class Host:
         """
         if seconds:
             self.exec("sh", "-c", f"base64 -d >{CLOCK_LIBRARY}", stdin=build_clock_library(seconds))
-        self._set_session_environment(f" LD_PRELOAD={CLOCK_LIBRARY}" if seconds else "")
+            self._set_session_environment(f"LD_PRELOAD={CLOCK_LIBRARY}")
+        else:
+            self._set_session_environment()
         self.skewed = bool(seconds)
 
     def restore(self) -> None:
@@ -146,9 +154,8 @@ class Host:
         if self.skewed:
             self.clock_skew(0)
 
-    def _set_session_environment(self, extra: str) -> None:
-        path = f"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin{extra}"
-        self.exec("tee", "/etc/ssh/lab_environment", stdin=f"SetEnv {path}\n")
+    def _set_session_environment(self, *variables: str) -> None:
+        self.exec("tee", "/etc/ssh/lab_environment", stdin=format_ssh_environment(*variables))
         # On SIGHUP, sshd reloads its configuration. It rewrites its PID file once it listens again.
         reload_command = "read pid </run/sshd.pid; rm /run/sshd.pid; kill -HUP $pid"
         self.exec("sh", "-c", f"{reload_command}; until [ -s /run/sshd.pid ]; do sleep 0.01; done")

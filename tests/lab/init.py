@@ -117,7 +117,7 @@ def configure_identity(root: Path, plan: dict[str, Any]) -> None:
     write_file(ssh / "lab_sshd_config", SSHD_CONFIG.format(address=plan["address"]), 0o644)
     environment = ssh / "lab_environment"
     if not environment.exists():
-        write_file(environment, f"SetEnv PATH={SESSION_PATH}\n", 0o644)
+        write_file(environment, plan["ssh_environment"], 0o644)
     home = root / "root/.ssh"
     home.mkdir(mode=0o700, exist_ok=True)
     for name in ("id", "known_hosts", "config"):

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.lab.commands import LAB_VARIABLE, LabError, make_environment, run
+from tests.lab.commands import LAB_VARIABLE, LabError, format_ssh_environment, make_environment, run
 from tests.lab.host import Host, Process, boot
 from tests.lab.keys import format_etc_hosts, make_client_files
 from tests.lab.network import Network, find_unused_subnet
@@ -240,6 +240,7 @@ class Lab:
             "etc_hosts": format_etc_hosts(self.addresses, f"{self.network.prefix}.1"),
             "public_key": (keys / "id.pub").read_text(encoding="ascii"),
             "client": client,
+            "ssh_environment": format_ssh_environment(),
         }
 
 

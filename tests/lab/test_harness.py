@@ -30,6 +30,15 @@ def test_hosts_have_separate_names_files_and_clocks(lab3: Lab) -> None:
     assert 900 < clocks[1] - clocks[0] < 1100
 
 
+def test_hosts_inherit_the_choice_of_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
+    if reason := find_unmet_requirement():
+        pytest.skip(reason)
+    monkeypatch.setenv("NPY_DISABLE_CPU_FEATURES", "AVX512_ICL AVX512_SPR")
+    with Lab(1) as lab:
+        assert lab.ssh(1, "printenv NPY_DISABLE_CPU_FEATURES") == "AVX512_ICL AVX512_SPR\n"
+        assert lab.exec(1, "printenv", "NPY_DISABLE_CPU_FEATURES").stdout == "AVX512_ICL AVX512_SPR\n"
+
+
 def test_power_cut_and_boot(lab3: Lab) -> None:
     lab3.exec(2, "sh", "-c", "echo kept >/srv/file")
     command = ["ssh", "-F", str(lab3.ssh_config), "-o", "ServerAliveInterval=1", "h2", "sleep 1000"]

@@ -48,9 +48,10 @@ class Picky(Quadratic):
         return super().load()
 """
 OTHER_KERNELS = (
-    "export OPENBLAS_CORETYPE=Nehalem ATEN_CPU_CAPABILITY=default ONEDNN_MAX_CPU_ISA=SSE41 "
-    "MKL_ENABLE_INSTRUCTIONS=SSE4_2"
+    "export OPENBLAS_CORETYPE=${OPENBLAS_CORETYPE:-Nehalem} ATEN_CPU_CAPABILITY=default "
+    "ONEDNN_MAX_CPU_ISA=SSE41 MKL_ENABLE_INSTRUCTIONS=SSE4_2"
 )
+"""A machine that chooses OpenBLAS's kernels keeps its choice, because others may be faulty there."""
 SLOW_STEPS = """
 import os, sys, time
 
