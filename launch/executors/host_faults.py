@@ -46,8 +46,13 @@ class HostFaults:
     def start_attempt(self, job: Job) -> None:
         self._attempts[_identify(job)] = _Attempt()
 
-    def record_message(self, job: Job, host: str, message: protocol.FromAgent) -> None:
-        """Record a control message that ``host`` has sent about ``job``."""
+    def record_message(
+        self, job: Job, host: str, message: protocol.FromAgent, *, has_failed: bool = False
+    ) -> None:
+        """Record a control message that ``host`` has sent about ``job``.
+
+        If the job ``has_failed`` already, an error is only a consequence, and says nothing about the host.
+        """
         attempt = self._attempts[_identify(job)]
         match message:
             case protocol.RoundDone():
@@ -58,7 +63,7 @@ class HostFaults:
                 pass
             case (
                 protocol.Failed(timed_out=False, deadlock=False) | protocol.Exited() | protocol.ErrorReport()
-            ):
+            ) if not has_failed:
                 attempt.failed_host = attempt.failed_host or host
 
     def select_hosts(self, job: Job, names: Iterable[str], *, is_split: bool = False) -> list[str]:

@@ -169,6 +169,10 @@ class JobLoop:
         """Whether the hosts are still loading data or forking nodes, and so cannot handle other messages."""
         return self._supervisor.starting
 
+    @property
+    def has_failed(self) -> bool:
+        return self._supervisor.state == "failed"
+
     def poll(self, *, busy: bool) -> None:
         """Check the job's timeouts and request a checkpoint if one is due. Call this method periodically.
 

@@ -169,6 +169,17 @@ def test_a_job_leaves_a_host_that_keeps_killing_it(fleet):
     assert hosts == ["a", "a", "a", "b"]
 
 
+def test_a_host_is_not_blamed_for_nodes_that_are_stopped_after_a_failure_elsewhere(fleet):
+    start_hosts(fleet, "abc", whole=False)
+    for number in range(1, 5):
+        assert fleet.start_job(nodes=6) == ["a", "b", "c"]
+        loop = fleet.loops[-1]
+        loop.has_failed = True
+        fleet.send("a", number, [protocol.Exited(0, 5, "")])
+        loop.end("failed", "agent on host b is lost", 4, restartable=True)
+        assert not fleet.wait_for_outcome().host_lost
+
+
 def test_a_job_with_assigned_nodes_does_not_leave_its_host(fleet):
     fleet.start(Host(name="a", nodes=(0,)), Host(name="b"))
     assert run_jobs(fleet, 1, lambda name: ERRORS[:1] * (name == "a")) == ["failed"]
