@@ -19,7 +19,8 @@ STUDY_ARMS = ("DivShare", "Mosaic", "AD-PSGD", "SWIFT", "EL")
 def test_the_study_with_queues_and_its_table_follow_the_tuning() -> None:
     page = (ROOT / "docs/results/full-length.md").read_text(encoding="utf-8")
     rows = read_rows(CURVES / "five-algorithms-queues-tuning.csv")
-    arms = load_study_file(Path("five_algorithms_queues"), [], [1]).experiment.resolved()["arms"]
+    study = load_study_file(Path("five_algorithms_queues"), [], [1], trained=False)
+    arms = study.experiment.resolved()["arms"]
     assert len(rows) == 4 * len(arms)
     for arm in arms:
         ways = [row for row in rows if row["arm"] == arm["name"]]
