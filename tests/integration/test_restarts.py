@@ -76,8 +76,11 @@ def test_a_killed_process_costs_only_the_work_since_the_checkpoint(role: str, ex
             if read_status(experiment.run).jobs[0].get("restarts"):
                 return True
             with suppress(psutil.NoSuchProcess, ValueError):
+                # Once the agent is dead, its nodes have a parent that does not belong to the run.
+                descendants = psutil.Process(launcher.pid).children(recursive=True)
                 for victim in find_victims(experiment, role):
-                    victim.kill()
+                    if victim in descendants:
+                        victim.kill()
             return False
 
         wait_for("a restart", kill_until_restarted, TIMEOUT_S)
