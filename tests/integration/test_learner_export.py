@@ -47,8 +47,10 @@ def make_learning(data: dict[str, Any], **train: Any) -> LocalLearning:
     ids=["digits", "momentum", "movielens"],
 )
 def test_exported_learner_is_bit_identical_in_a_process_without_torch(
-    data: dict[str, Any], train: dict[str, Any], tmp_path: Path
+    data: dict[str, Any], train: dict[str, Any], tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
+    if data is MOVIELENS:
+        request.getfixturevalue("data_folder")
     learning = make_learning(data, **train)
     local_learner = learning.learner(1)
     local_learner.x[:] = learning.initial(1)
