@@ -7,6 +7,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from importlib import import_module
 from pathlib import Path
 from typing import TypeAlias
 
@@ -23,7 +24,6 @@ from decentral.launch.user_code import opened_files
 from decentral.launch.user_code.opened_files import watch_opened_files
 from tests.support.harness import SilentDisplay, arm, header, run
 from tests.support.slow_task import make_slow_data
-from tests.support.spawned_targets import Counting
 
 pytestmark = pytest.mark.slow
 Create: TypeAlias = Callable[..., SpawningExecutor]
@@ -52,7 +52,8 @@ def test_workers_are_reused_until_a_users_class_may_have_left_state(create: Crea
     for number, settings in enumerate(arms):
         display = SilentDisplay()
         result = run(settings, tmp_path / str(number), executor=executor, display=display)
-        Counting.started.clear()
+        # Other tests reload the user's modules, so a class from the top of this file could be outdated.
+        import_module("tests.support.spawned_targets").Counting.started.clear()
         assert result.models.tobytes() == run(settings, tmp_path / f"{number}-here").models.tobytes()
         assert display.rounds == dict.fromkeys(range(settings.nodes), settings.run.max_rounds)
         assert display.notes == []
