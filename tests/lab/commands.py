@@ -11,8 +11,7 @@ from tests.lab.requirements import SEARCH_PATH
 LAB_VARIABLE = "DECENTRAL_TEST_LAB"
 """Environment variable that marks the processes of a lab. Its value is the lab's folder."""
 COMMAND_TIMEOUT_S = 60.0
-KERNEL_PREFIXES = ("ATEN_", "MKL_", "NPY_", "ONEDNN_", "OPENBLAS_")
-"""The prefixes of the environment variables that choose the kernels of torch and numpy."""
+MATH_LIBRARY_PREFIXES = ("ATEN_", "MKL_", "NPY_", "ONEDNN_", "OPENBLAS_")
 
 
 class LabError(Exception):
@@ -28,15 +27,15 @@ def make_environment(folder: str) -> dict[str, str]:
     return {"PATH": SEARCH_PATH, "HOME": "/root", "LANG": "C.UTF-8", LAB_VARIABLE: folder, **session}
 
 
-def list_kernel_variables() -> list[str]:
-    """Return this machine's choices of kernels as ``NAME=value``. Hosts need them to round as it does."""
-    return [f"{name}={value}" for name, value in os.environ.items() if name.startswith(KERNEL_PREFIXES)]
+def list_math_library_variables() -> list[str]:
+    """Return the settings, as ``NAME=value``, that hosts need to round numbers as this machine does."""
+    return [f"{name}={value}" for name, value in os.environ.items() if name.startswith(MATH_LIBRARY_PREFIXES)]
 
 
 def format_ssh_environment(*variables: str) -> str:
     """Return the line of sshd's configuration that sets the environment, with these further ``variables``."""
     path = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-    quoted = [f'"{variable}"' for variable in (path, *list_kernel_variables(), *variables)]
+    quoted = [f'"{variable}"' for variable in (path, *list_math_library_variables(), *variables)]
     return f"SetEnv {' '.join(quoted)}\n"
 
 

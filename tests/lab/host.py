@@ -19,7 +19,7 @@ from tests.lab.commands import (
     COMMAND_TIMEOUT_S,
     LabError,
     format_ssh_environment,
-    list_kernel_variables,
+    list_math_library_variables,
     make_environment,
 )
 from tests.lab.network import Network
@@ -79,7 +79,7 @@ class Host:
         """Return a command line that runs ``command`` on this host with root's login environment."""
         namespaces = ["--mount", "--uts", "--ipc", "--net", "--pid", "--time"]
         variables = ["HOME=/root", "USER=root", "LANG=C.UTF-8", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"]
-        login = ["env", "-i", "-C", "/root", *variables, *list_kernel_variables()]
+        login = ["env", "-i", "-C", "/root", *variables, *list_math_library_variables()]
         return ["nsenter", "-t", str(self.init), *namespaces, "--", *login, *command]
 
     def processes(self) -> list[Process]:

@@ -51,7 +51,7 @@ OTHER_KERNELS = (
     "export OPENBLAS_CORETYPE=${OPENBLAS_CORETYPE:-Nehalem} ATEN_CPU_CAPABILITY=default "
     "ONEDNN_MAX_CPU_ISA=SSE41 MKL_ENABLE_INSTRUCTIONS=SSE4_2"
 )
-"""A machine that chooses OpenBLAS's kernels keeps its choice, because others may be faulty there."""
+"""An existing ``OPENBLAS_CORETYPE`` is kept, because it may work around a bug on this processor."""
 SLOW_STEPS = """
 import os, sys, time
 
@@ -157,7 +157,8 @@ def test_the_command_of_the_readme_in_an_unequal_lab(lab5, tmp_path):
 def test_a_repetition_keeps_each_job_on_the_host_that_rounds_like_before(lab3, tmp_path):
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", hosts=[1, 2], cores=1)
     reordered = write_hosts(lab3, tmp_path / "reordered.toml", hosts=[2, 1], cores=1)
-    with round_differently(lab3, 2), Run(tmp_path / "first", SWEEP, "--hosts", hosts) as run:
+    with_torch = "--set=data.name=digits", "--set=train.compile=false", "--set=train.batch=8"
+    with round_differently(lab3, 2), Run(tmp_path / "first", SWEEP, *with_torch, "--hosts", hosts) as run:
         assert run.wait_for_exit() == 0, run.output
         if "round differently" not in run.output:
             pytest.skip("the other kernels give the same results on this machine")

@@ -34,7 +34,7 @@ def test_power_cut_during_a_sweep_does_not_change_results(
     executor: str, lab3: Lab, expected: dict[str, Any], tmp_path: Path
 ) -> None:
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", cores=1)
-    options = "--hosts", hosts, "--executor", executor, "--spread", "runs", *LONGER, *STOP_ON_FAILURE
+    options = "--hosts", hosts, "--executor", executor, *LONGER, *STOP_ON_FAILURE
     with Run(tmp_path / "run", SWEEP, *options, report=True) as run:
         wait_for("nothing runs on h2", lambda: has_active_job(run, "h2"), START_TIMEOUT_S)
         lab3.power_cut(2)

@@ -57,7 +57,8 @@ class FakeAgent:
 class FakeLoop:
     """A running job that fails as soon as one of its agents is lost."""
 
-    starting = has_failed = False
+    starting = False
+    has_failed = False
 
     def __init__(self, job: Job, placement: Placement) -> None:
         self.job = job
