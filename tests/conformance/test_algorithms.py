@@ -230,13 +230,14 @@ def test_messages_fit_the_receive_buffers(name: str, tmp_path: Path, monkeypatch
 
 
 @pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("ends", [{"max_rounds": 40}, {"max_rounds": None, "time_limit_s": 80.0}])
+@pytest.mark.parametrize("ends", [{"max_rounds": 40}, {"max_rounds": None, "time_limit_s": 81.0}])
 @each_algorithm
 def test_planned_traffic_matches_emulation_with_uneven_compute(name: str, ends: dict[str, Any]) -> None:
     """Compare the planned number of models enqueued per node and round with an emulation.
 
-    The time limit may cut off the last round of a synchronous algorithm. Superseded pings get no answer, so
-    this test uses a backlog, which sends all pings.
+    The time limit may cut off the last round of a synchronous algorithm. It is a multiple of the rounds of
+    ``epidemic_timeout`` (3 and 9 s), which would otherwise send in a round that it does not finish.
+    Superseded pings get no answer, so this test uses a backlog, which sends all pings.
     """
     algorithm_settings = {"queue": "backlog"} if name == "adpsgd_pingpong" else {}
     uneven = {"time_per_round": 2.0, "slow_nodes": 4, "slow_factor": 4.0}
