@@ -35,11 +35,12 @@ def test_cpu_jobs_keep_their_bits_and_do_not_start_cuda(machine: Machine) -> Non
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_arms_of_one_run_use_their_own_devices(machine: Machine, executor: str) -> None:
+    fixed = {"compute.time_per_round": 1.0}
     measured = {"data.name": "gpu_tasks:WAITING", "compute.time_per_round": "measured"}
     arms = {
-        "second": ADAM | {"train.device": "cuda:1"},
-        "cpu": ADAM,
-        "numpy": {"data.name": "quadratic", "train.device": "auto"},
+        "second": ADAM | fixed | {"train.device": "cuda:1"},
+        "cpu": ADAM | fixed,
+        "numpy": fixed | {"data.name": "quadratic", "train.device": "auto"},
         "measured": measured | {"train.device": "auto", "run.max_rounds": 1},
     }
     machine.write(arms)
