@@ -139,7 +139,7 @@ def test_network_file_is_written_only_if_all_links_were_measured(
     three = host_entry("a", "cores = 1") + host_entry("b", "share = 0.5") + host_entry("c", "nodes = [0, 5]")
     result = run_doctor(lab, three, "--write-network", str(network))
     assert result.exit_code == 0, result.output
-    assert f'path="{network}", contention="both", tcp=true' in result.stdout
+    assert f'network={{name="file", path="{network}"}}' in result.stdout
     measured = tomllib.loads(network.read_text())
     assert measured["host"][0] == {"name": "a", "cores": 1}
     assert measured["host"][1]["share"] == 0.5
