@@ -433,7 +433,7 @@ class RoundFragments(ABC):
 
 @dataclass(frozen=True)
 class ResampledFragments(RoundFragments):
-    """A random split that is drawn again in every round (algorithms.md 1.2, ``per_round``).
+    """A random split that is drawn again in every round.
 
     Args:
         fragmenter: Draws the split of each round, which is the same on all nodes.

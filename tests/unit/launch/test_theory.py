@@ -30,7 +30,7 @@ def test_closed_forms_have_the_published_values() -> None:
 
 @pytest.mark.exhaustive
 def test_sampled_graphs_agree_with_the_theorems() -> None:
-    """The references are the closed forms (algorithms.md 2.7, 6) and Fig. 2 of the Mosaic paper."""
+    """The references are the closed forms (docs/results/theory.md) and Fig. 2 of the Mosaic paper."""
     theorems = theory.evaluate_theorems(rounds=25)
     compared = [
         point for theorem in theorems for point in theorem.points if point.measured and point.predicted > 0
