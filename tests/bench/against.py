@@ -1,7 +1,8 @@
 """Compare an experiment's run time with an earlier commit: ``python -m tests.bench.against COMMIT [FILE]``.
 
 The two versions run alternately, so that changes in the machine's speed affect both alike. CPU time covers
-all processes of a run, including the report. Arguments after the file are passed on to ``decentral run``.
+all processes of a run, including the report. Each version first runs once without being timed, which fills
+its caches of compiled code. Arguments after the file are passed on to ``decentral run``.
 """
 
 from __future__ import annotations
@@ -83,11 +84,14 @@ def main() -> None:
     options, extra_arguments = parser.parse_known_args()
     file = Path(options.experiment)
     arguments = [str(file.resolve()) if file.exists() else options.experiment, *extra_arguments]
+    arguments_here = [*arguments, *options.here.split()]
     ratios = []
     with check_out(options.commit) as earlier:
+        time_run(ROOT, arguments_here)
+        time_run(earlier, arguments)
         for _ in range(options.repeats):
             with ThreadPoolExecutor(2 if options.together else 1) as pool:
-                both = pool.map(time_run, (ROOT, earlier), ([*arguments, *options.here.split()], arguments))
+                both = pool.map(time_run, (ROOT, earlier), (arguments_here, arguments))
                 (wall_s, cpu_s), (earlier_wall_s, earlier_cpu_s) = both
             ratios.append((wall_s / earlier_wall_s, cpu_s / earlier_cpu_s))
             measured = {"wall_s": wall_s, "cpu_s": cpu_s, "earlier_wall_s": earlier_wall_s}
