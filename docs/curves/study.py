@@ -52,6 +52,30 @@ MOVIELENS_LIMITS_S = {
     # These arms run for only 150 rounds, because their queues grow by up to 47 MB per round.
     **dict.fromkeys(("AD-PSGD (authors' code)", "SWIFT (authors' code)"), 29.8),
 }
+CIFAR10_LIMIT = "--set run.time_limit_s=100.7"  # 350 rounds take 100.61 s.
+MESSAGE_COST = "--set network.stragglers=0 --set network.overhead_bytes=600 --set network.overhead_ms=1.0"
+TEN_SHARDS = "--set data.partition.shards=10"
+FIFTEEN_STRAGGLERS = "--set network.stragglers=15"
+
+
+def format_cifar10_job(experiment: str, arm: str, *options: str, seed: int = 1) -> str:
+    """Return the arguments of one job with the DivShare paper's 350 rounds on CIFAR-10."""
+    return " ".join([f'divshare/{experiment} --arm "{arm}" --seeds {seed}', CIFAR10_LIMIT, *options, INLINE])
+
+
+def format_divshare_job(fragments: int, *options: str) -> str:
+    """Return the arguments of DivShare's job on CIFAR-10 with this number of fragments."""
+    count = f"--set arm.DivShare.fragments.count={fragments}"
+    return format_cifar10_job("appendix_b", "DivShare", count, *options)
+
+
+def format_authors_job(algorithm: str, *options: str) -> str:
+    """Return the arguments of a job on CIFAR-10 with a baseline as the DivShare authors implemented it.
+
+    The job needs 7 GB for its send queues, so it writes no checkpoints and cannot be resumed.
+    """
+    settings = "--set network.straggler_factor=5.0 --set checkpoint.auto_every_s=0"
+    return format_cifar10_job("fig4", f"{algorithm} (authors' code)", settings, *options)
 
 
 def list_movielens_jobs(straggler_factor: float) -> list[str]:
@@ -88,11 +112,35 @@ SHORT_EXPERIMENTS = {
         f"divshare/fig7_movielens --scale small {PUBLISHED_ARMS} --seeds {seed} {INLINE}" for seed in SEEDS
     ],
     "default-tuned": [f"default_tuned {INLINE}"],
+    "mosaic-fig4-movielens": [f"mosaic/fig4_movielens --seeds {seed} {INLINE}" for seed in SEEDS],
+    "mosaic-fig6-movielens": [f"mosaic/fig6_movielens --seeds {seed} {INLINE}" for seed in SEEDS],
+    "fig8": [f"divshare/fig8 --seeds {seed} {INLINE}" for seed in SEEDS],
 }
 LONG_EXPERIMENTS = {
-    "appendix-b": [  # 350 rounds take 100.61 s.
-        f'divshare/appendix_b --arm "{arm}" --seeds 1 --set run.time_limit_s=100.7 {INLINE}'
+    "appendix-b": [
+        format_cifar10_job("appendix_b", arm, seed=seed)
+        for seed in SEEDS
         for arm in ("DivShare", "AD-PSGD", "SWIFT", "Mosaic K=16, degree 2")
+    ],
+    "authors-code": [format_authors_job("AD-PSGD"), format_authors_job("SWIFT")],
+    "no-stragglers": [
+        format_cifar10_job("appendix_b", arm, "--set network.stragglers=0")
+        for arm in ("DivShare", "AD-PSGD", "SWIFT")
+    ],
+    "one-fragment": [format_divshare_job(1)],
+    "message-cost-10-fragments": [format_divshare_job(10, MESSAGE_COST)],
+    "message-cost-100-fragments": [format_divshare_job(100, MESSAGE_COST)],
+    "ten-shards-one-fragment": [format_divshare_job(1, TEN_SHARDS)],
+    "ten-shards-10-fragments": [format_divshare_job(10, TEN_SHARDS)],
+    "15-stragglers": [
+        format_cifar10_job("appendix_b", "DivShare", FIFTEEN_STRAGGLERS),
+        format_cifar10_job("appendix_b", "AD-PSGD", FIFTEEN_STRAGGLERS),
+        format_authors_job("AD-PSGD", FIFTEEN_STRAGGLERS),
+    ],
+    "aws-regions": [
+        format_cifar10_job("fig7", "DivShare"),
+        format_cifar10_job("fig7", "AD-PSGD", "--set arm.AD-PSGD.algorithm.exchanges=16"),
+        format_cifar10_job("fig7", "SWIFT"),
     ],
     "fig4-movielens-stragglers": list_movielens_jobs(5.0),
     "fig4-movielens-no-stragglers": list_movielens_jobs(1.0),
