@@ -8,13 +8,14 @@ from functools import lru_cache
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
-from annotated_types import Ge, Gt
+from annotated_types import Gt
 
 from decentral import IntArray
 from decentral.errors import ConfigError
 from decentral.mixing import pair_average
 from decentral.node.node import Node, split_steps
 from decentral.topology.graphs import Topology, cache_for_same_graph, split_bipartite
+from decentral.topology.models_per_round import ModelsPerRound
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,10 +36,11 @@ class AdPsgd:
         exchanges: the number of times per round that an active node averages its model with a passive node.
             The exchanges are evenly spaced over the local steps. A node starts no new exchange while it waits
             for an answer. To exchange after every local step, as in the AD-PSGD paper, set ``exchanges`` to
-            the value of ``train.local_steps``.
+            the value of ``train.local_steps``. The default is log2 of the number of nodes, rounded up to
+            allow a regular graph, but at most the local steps.
         roles: how the active nodes are chosen if ``topology`` is not set. Active nodes start model exchanges,
-            and the remaining nodes only answer. ``random_half`` makes a random half of the nodes active.
-            ``parity`` makes the nodes with odd IDs active.
+            and the remaining nodes only answer. ``random_half`` makes a random half of the nodes active,
+            rounded down. ``parity`` makes the nodes with odd IDs active.
         request_timeout_s: how many seconds a node waits for the answer to a model exchange that it has
             started. After this time, the node gives up and starts a new exchange. Set a timeout if messages
             can be lost. By default, there is no timeout.
@@ -58,7 +60,7 @@ class AdPsgd:
 
     local_steps: int
     topology: Topology | None = None
-    exchanges: Annotated[int, Ge(1)] = 1
+    exchanges: ModelsPerRound
     roles: Literal["random_half", "parity"] = "random_half"
     request_timeout_s: Annotated[float, Gt(0)] | None = None
 
@@ -70,11 +72,6 @@ class AdPsgd:
         """
         if self.topology is not None:
             split_bipartite(self.topology, "adpsgd")
-        elif n % 2:
-            raise ConfigError(
-                f"nodes = {n}: adpsgd needs as many active nodes as passive nodes; use an even number, such "
-                f"as nodes = {n + 1}"
-            )
         if self.exchanges > self.local_steps:
             raise ConfigError(
                 f"exchanges = {self.exchanges}: a round has {self.local_steps} SGD steps, and a node "
@@ -87,7 +84,7 @@ class AdPsgd:
 
         Each exchange between two nodes counts as two models: the request and the answer.
         """
-        active = n / 2 if self.topology is None else len(split_bipartite(self.topology, "adpsgd")[1])
+        active = n // 2 if self.topology is None else len(split_bipartite(self.topology, "adpsgd")[1])
         return self.exchanges * 2 * active / n
 
     def run(self, node: Node) -> None:

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, ClassVar
-
-from annotated_types import Ge
+from statistics import fmean
+from typing import ClassVar
 
 from decentral.errors import ConfigError
 from decentral.mixing import Fragmenter, Mixer, average
 from decentral.node import Node
-from decentral.topology.graphs import Topology, check_recipients, draw_recipients, fixed_neighbors
+from decentral.topology.graphs import (
+    Topology,
+    check_recipients,
+    count_peers,
+    draw_recipients,
+    fixed_neighbors,
+)
+from decentral.topology.models_per_round import ModelsPerRound
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,8 +33,8 @@ class DivShare:
             ceil(1/Omega - 1e-9), so Omega = 0.1 gives 10 fragments.
         topology: the graph from which a node chooses its peers. It must be static, connected and undirected.
             By default, a node can choose any other node.
-        recipients: J, the number of nodes that each fragment is sent to. The DivShare paper uses log2 of the
-            number of nodes, rounded up.
+        recipients: J, the number of nodes that each fragment is sent to. A node with fewer peers sends to
+            all of them. The default is log2 of the number of nodes, rounded up to allow a regular graph.
         flush: whether a node drops the fragments that are still in its send queue at the end of a round. A
             transfer that has already started is completed.
         resample: whether to draw a new random assignment of parameters to fragments in every round.
@@ -47,7 +53,7 @@ class DivShare:
     """
 
     synchronous: ClassVar[bool] = False
-    needs_fragment_count: ClassVar[bool] = True
+    default_fragments: ClassVar[int] = 10
     static: ClassVar[bool] = True
     hints: ClassVar[Mapping[str, str]] = {
         "omega": "set fragments.count to ceil(1 / Omega) instead, for example to 10 for Omega = 0.1"
@@ -56,7 +62,7 @@ class DivShare:
     local_steps: int
     fragmenter: Fragmenter
     topology: Topology | None = None
-    recipients: Annotated[int, Ge(1)] = 6
+    recipients: ModelsPerRound
     flush: bool = True
     resample: bool = False
     mix: Mixer = average
@@ -75,17 +81,17 @@ class DivShare:
             )
 
     def check(self, n: int) -> None:
-        """Raise ConfigError if the graph is unsuitable, or a node has fewer peers than ``recipients``."""
+        """Raise ConfigError if the graph is unsuitable, or no node has as many peers as ``recipients``."""
         if self.topology is not None:
             fixed_neighbors(self.topology, "divshare")
         check_recipients(self.recipients, n, self.topology)
 
     def volume(self, n: int) -> float:
-        """Return the number of models that a node enqueues per round.
+        """Return the mean number of models that a node enqueues per round.
 
         Every fragment goes to ``recipients`` nodes, so the total is ``recipients`` whole models.
         """
-        return float(self.recipients)
+        return fmean(min(self.recipients, peers) for peers in count_peers(n, self.topology))
 
     def run(self, node: Node) -> None:
         """Run DivShare on one node: train, enqueue fragments for random recipients, and average.
@@ -98,11 +104,12 @@ class DivShare:
         for k in node.rounds():
             node.train(steps=self.local_steps)
             fragments = maps.at(k)
+            peers = node.partners(self.topology)
             recipients_by_fragment = draw_recipients(
                 node.rng("recipients", k),
-                node.partners(self.topology),
+                peers,
                 fragments=len(fragments),
-                count=self.recipients,
+                count=min(self.recipients, len(peers)),
             ).tolist()
             messages = [node.message(k, f, fragments) for f in range(len(fragments))]
             outgoing = [

@@ -35,7 +35,7 @@ class Mosaic:
     """
 
     synchronous: ClassVar[bool] = True
-    needs_fragment_count: ClassVar[bool] = True
+    default_fragments: ClassVar[int] = 16
     needs_matrix: ClassVar[MatrixKind] = "row-stochastic"
 
     local_steps: int

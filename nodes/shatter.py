@@ -44,7 +44,8 @@ class Shatter:
     """
 
     synchronous: ClassVar[bool] = True
-    needs_fragment_count: ClassVar[bool] = True
+    default_fragments: ClassVar[int] = 16
+    default_graph: ClassVar[str] = "vn_regular"
     no_mix: ClassVar[str] = "relays each chunk through a single node, which could falsify all copies of it"
     volume: ClassVar[None] = None
     anonymous: ClassVar[bool] = True

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, ClassVar
-
-from annotated_types import Ge
+from typing import ClassVar
 
 from decentral.messages import QueueRule
 from decentral.mixing import Mixer, average
 from decentral.node import Node
 from decentral.topology.graphs import check_recipients, draw_recipients
+from decentral.topology.models_per_round import ModelsPerRound
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,7 +23,7 @@ class SwiftPush:
     Args:
         local_steps: H, the number of local SGD steps per round.
         recipients: J, the number of nodes that a node sends its model to. The recipients are drawn at random
-            in every round.
+            in every round. The default is log2 of the number of nodes, rounded up to allow a regular graph.
         queue: what happens to unsent models when a node enqueues a new model. With ``newest``, the new model
             replaces an unsent model for the same recipient. With ``flush``, all unsent models are dropped.
             With ``backlog``, the unsent models are sent first, so the queue grows without limit if the
@@ -40,7 +39,7 @@ class SwiftPush:
     hints: ClassVar[Mapping[str, str]] = {"flush": 'use queue = "flush" or "backlog"'}
 
     local_steps: int
-    recipients: Annotated[int, Ge(1)] = 6
+    recipients: ModelsPerRound
     queue: QueueRule = "newest"
     mix: Mixer = average
 

@@ -14,6 +14,7 @@ from annotated_types import Ge
 
 from decentral.seeding import Seeds
 from decentral.topology.graphs import RoundGraphs, check_degree, count_graphs, draw_round, random_recipients
+from decentral.topology.models_per_round import ModelsPerRound
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,7 +25,7 @@ class Epidemic:
 
     Args:
         degree: the number of different nodes that a node sends each fragment to. It must be less than
-            ``nodes``. A common choice is log2 of the number of nodes, rounded up.
+            ``nodes``. The default is log2 of the number of nodes, rounded up to allow a regular graph.
         dynamic: whether each node draws new recipients in every round. If false, the recipients never change,
             so some nodes may never receive a model.
             Algorithms that are designed for a fixed graph, such as ``dpsgd``, change the default to false.
@@ -35,7 +36,7 @@ class Epidemic:
     n: int
     seeds: Seeds
     fragments: Annotated[int, Ge(1)] = 1
-    degree: Annotated[int, Ge(1)]
+    degree: ModelsPerRound
     dynamic: bool = True
     per_fragment: bool = True
 

@@ -18,6 +18,7 @@ from decentral.topology.graphs import (
     draw_round,
     random_regular,
 )
+from decentral.topology.models_per_round import ModelsPerRound
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +30,7 @@ class Regular(UndirectedGraph):
     Args:
         fragments: K, the number of fragments.
         degree: the number of neighbors per node. It must be less than ``nodes``, and ``nodes`` times
-            ``degree`` must be even.
+            ``degree`` must be even. The default is log2 of ``nodes``, rounded up until that holds.
         dynamic: whether to draw a new graph in every round.
             Algorithms that are designed for a fixed graph, such as ``dpsgd``, change the default to false.
         per_fragment: whether to draw a separate graph for each fragment of the model. If false, all fragments
@@ -37,7 +38,7 @@ class Regular(UndirectedGraph):
     """
 
     fragments: Annotated[int, Ge(1)] = 1
-    degree: Annotated[int, Ge(1)]
+    degree: ModelsPerRound
     dynamic: bool = True
     per_fragment: bool = True
 

@@ -10,6 +10,7 @@ import networkx as nx
 from annotated_types import Ge, Le
 
 from decentral.topology.graphs import NeighborLists, UndirectedGraph, build_neighbor_lists, topology_error
+from decentral.topology.models_per_round import SetsModelsPerRound
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,11 +20,12 @@ class SmallWorld(UndirectedGraph):
     The graph is redrawn until it is connected. Nodes can have different degrees.
 
     Args:
-        degree: the mean number of neighbors per node. It must be even.
+        degree: the mean number of neighbors per node. It must be even. The default is log2 of the number of
+            nodes, rounded up to an even number.
         rewiring: the probability that an edge of the initial ring lattice is reconnected to a random node.
     """
 
-    degree: Annotated[int, Ge(2)]
+    degree: Annotated[int, Ge(2), SetsModelsPerRound()]
     rewiring: Annotated[float, Ge(0), Le(1)] = 0.1
 
     def __post_init__(self) -> None:

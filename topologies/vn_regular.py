@@ -13,6 +13,7 @@ from annotated_types import Ge
 from decentral.errors import ConfigError
 from decentral.seeding import Seeds
 from decentral.topology import graphs
+from decentral.topology.models_per_round import ModelsPerRound
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,7 +27,7 @@ class VnRegular:
     Args:
         degree: the number of neighbors per virtual node. There are ``nodes`` times ``fragments.count``
             virtual nodes. ``degree`` must be less than the number of virtual nodes, and the product of the
-            two numbers must be even.
+            two numbers must be even. The default is the same as for ``regular``.
         dynamic: whether to draw a new graph in every round. If false, all rounds use one connected graph.
             Algorithms that are designed for a fixed graph, such as ``dpsgd``, change the default to false.
         drop_self_edges: whether to ignore edges between two virtual nodes that belong to the same node. Only
@@ -36,7 +37,7 @@ class VnRegular:
     n: int
     seeds: Seeds
     fragments: Annotated[int, Ge(1)]
-    degree: Annotated[int, Ge(1)]
+    degree: ModelsPerRound
     dynamic: bool = True
     drop_self_edges: bool = True
 

@@ -40,7 +40,9 @@ __all__ = [
 ]
 
 MIN_STRAGGLER_MBPS = 1.0  # the highest default of Star.min_mbps
-_STRAGGLER_SD_MBPS = 0.5  # as in the DivShare paper
+# The stragglers of the DivShare paper have a mean of 12 Mbit/s and a standard deviation of 0.5 Mbit/s.
+_STRAGGLER_SD_MBPS = 0.5
+_MEAN_PER_SD = 24
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,8 +74,8 @@ class Star(LinkSettings):
         stragglers: s, the number of stragglers, which are nodes with a slow link.
         straggler_factor: f_s, how many times slower the stragglers' links are. The mean bandwidth of the
             stragglers is ``fast_mbps`` divided by ``straggler_factor``.
-        sd_mbps: The standard deviation of the stragglers' bandwidth, in Mbit/s. The default is 0.5, or half
-            of their mean bandwidth if that is less.
+        sd_mbps: The standard deviation of the stragglers' bandwidth, in Mbit/s. The default is 1/24 of
+            their mean bandwidth, but at most 0.5.
         min_mbps: The lowest bandwidth that a straggler can get, in Mbit/s. The default is 1, or a tenth of
             the stragglers' mean bandwidth if that is less.
         which: How the stragglers are chosen. ``"random"`` draws them with the job's seed. If you increase
@@ -108,7 +110,7 @@ class Star(LinkSettings):
         slow = (order if self.which == "random" else np.arange(n))[: self.stragglers]
         rates = np.full(n, self.fast_mbps)
         mean_mbps = self.fast_mbps / self.straggler_factor
-        sd_mbps = min(_STRAGGLER_SD_MBPS, mean_mbps / 2) if self.sd_mbps is None else self.sd_mbps
+        sd_mbps = self.straggler_sd_mbps
         min_mbps = self.min_mbps or min(MIN_STRAGGLER_MBPS, mean_mbps / 10)
         rates[slow] = np.maximum(min_mbps, mean_mbps + sd_mbps * deviations)
         note = None
@@ -120,6 +122,13 @@ class Star(LinkSettings):
         return self._model(
             n, seeds, latency_ms=2 * self.latency_ms, uplink_mbps=rates, downlink_mbps=rates, made_of=note
         )
+
+    @property
+    def straggler_sd_mbps(self) -> float:
+        """The setting ``sd_mbps``, or its default."""
+        if self.sd_mbps is not None:
+            return self.sd_mbps
+        return min(_STRAGGLER_SD_MBPS, self.fast_mbps / self.straggler_factor / _MEAN_PER_SD)
 
     def without_stragglers(self) -> Star:
         """Return a copy of these settings in which all nodes are fast."""

@@ -441,6 +441,12 @@ class Timeline:
         """Whether a period or the radio gives a link a finite bandwidth, other than 0 for an outage."""
         return self._radio is not None or any(period.rate_mbps for period, _, _ in self._shaping)
 
+    @property
+    def adds_latency(self) -> bool:
+        """Whether a period or a later stage of the network gives a link a latency."""
+        stages_ns = (stage.network.range_over_links(stage.network.latency_ns) for stage in self._stages)
+        return any(period.latency_ms for period, _, _ in self._shaping) or any(map(any, stages_ns))
+
     @cached_property
     def rejoins_with_neighbor_model(self) -> bool:
         """Whether any node is set to copy a neighbor's model when it comes back online."""

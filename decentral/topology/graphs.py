@@ -696,18 +696,16 @@ def split_bipartite(topology: Topology, algorithm: str) -> tuple[list[int], list
     return sorted(i for i in side if not side[i]), sorted(i for i in side if side[i])
 
 
+def count_peers(n: int, topology: Topology | None) -> list[int]:
+    """Return each node's number of possible recipients: its neighbors, or all other nodes without a graph."""
+    return [n - 1] * n if topology is None else [len(topology.targets(i, 0, 0)) for i in range(n)]
+
+
 def check_recipients(count: int, n: int, topology: Topology | None = None) -> None:
-    """Check that every node has at least ``count`` possible recipients.
-
-    The possible recipients are a node's neighbors, or all other nodes if there is no topology.
-
-    Raises:
-        ConfigError: some node has fewer than ``count`` possible recipients.
-    """
-    min_degree = n - 1 if topology is None else min(len(topology.targets(i, 0, 0)) for i in range(n))
-    if count > min_degree:
+    """Raise ConfigError if no node has ``count`` possible recipients."""
+    most = max(count_peers(n, topology))
+    if count > most:
         others = "other nodes" if topology is None else "neighbors"
         raise ConfigError(
-            f"algorithm.recipients = {count}: a node has only {min_degree} {others} to send to; use at most "
-            f"{min_degree}"
+            f"algorithm.recipients = {count}: a node has only {most} {others} to send to; use at most {most}"
         )

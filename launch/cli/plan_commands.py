@@ -72,6 +72,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         PLAN_HEADER,
         PLAN_LEGEND,
         check_hosts,
+        describe_chosen_values,
         describe_networks,
         describe_processes,
         merge_rows,
@@ -94,6 +95,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
             "use decentral run --dry-run --predict."
         )
     for line in [
+        *describe_chosen_values(representative_jobs(study)),
         *describe_networks(representative_jobs(study)),
         *describe_privacy(representative_jobs(study)),
     ]:

@@ -26,12 +26,13 @@ class AlgorithmTraits:
         synchronous: whether a node waits for all messages of its round.
         check: raises ``ConfigError`` if the algorithm cannot run on n nodes.
         needs_equal_training: why all nodes need the same learning rate and number of local steps.
-        needs_fragment_count: whether an experiment must set ``fragments.count``.
+        default_fragments: the default of ``fragments.count``.
         request_timeout_s: how long a node waits for a reply. None means that it waits forever.
         run_server: runs the algorithm's server.
         centralized: whether the server trains on the samples of all nodes.
         evaluates_server: whether the server's model is evaluated instead of the nodes' models. This is always
             the case if the server is asynchronous. An algorithm whose clients sit out rounds must state it.
+        default_graph: the graph that an algorithm which needs one gets by default.
         static: whether the graph is drawn only once by default.
         active: the number of nodes in the graph, if only some nodes take part in a round.
         declines_topology: whether ``topology`` is None, so that nodes are meant to use no graph.
@@ -58,13 +59,14 @@ class AlgorithmTraits:
     synchronous: bool = False
     check: Callable[[int], None] | None = None
     needs_equal_training: str | None = None
-    needs_fragment_count: bool = False
+    default_fragments: int = 1
     request_timeout_s: float | None = 0.0
 
     run_server: Callable[[Node], None] | None = None
     centralized: bool = False
     evaluates_server: bool = False
 
+    default_graph: str = "regular"
     static: bool = False
     active: int | None = None
     declines_topology: bool = False

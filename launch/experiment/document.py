@@ -36,8 +36,10 @@ from decentral.launch.experiment.limits import (
     check_job_count,
     load_toml,
 )
+from decentral.launch.experiment.missing_keys import describe_missing_keys, find_missing_keys
 from decentral.launch.experiment.precedence import ArmSettings, Layer, Origin, resolve_arm
 from decentral.launch.experiment.schema import (
+    COMPUTE_TIME_KEYS,
     MAX_NAME_LENGTH,
     PER_NODE_KEYS,
     Arm,
@@ -47,7 +49,14 @@ from decentral.launch.experiment.schema import (
     split_sweep_keys,
     to_hashable,
 )
-from decentral.launch.experiment.tables import COMPONENT_TABLES, Table, look_up, merge_tables, nest_value
+from decentral.launch.experiment.tables import (
+    COMPONENT_TABLES,
+    Table,
+    look_up,
+    merge_dotted,
+    merge_tables,
+    nest_value,
+)
 
 T = TypeVar("T", bound=BaseModel)
 
@@ -370,7 +379,7 @@ def read_experiment(
     if seeds is not None:
         check_job_count("seeds", seeds[:30], 1, len(seeds))
         changes.append(Override({"seeds": list(seeds)}))
-    return _build_draft(files, changes, problems, source)
+    return _build_draft(files, changes, problems, source, path.stem)
 
 
 def _list_files(document: Table) -> list[Table]:
@@ -442,19 +451,24 @@ def parse_config_text(label: str, path: Path, text: str) -> Table:
     raise ConfigError(format_problem(label, path, problem, advice))
 
 
-def _build_draft(files: Sequence[Table], changes: list[Override], problems: list[str], source: str) -> Draft:
+def _build_draft(
+    files: Sequence[Table], changes: list[Override], problems: list[str], source: str, default_name: str
+) -> Draft:
     """Turn the parsed ``files`` and the options in ``changes`` into validated arms.
 
     The last of the ``files`` is the user's, and it inherits from the others.
     """
     options = [change.table for change in changes if change.arm is None]
-    top: Table = reduce(merge_tables, [*files, *options], {})
+    top: Table = reduce(merge_tables, [*files, *options], {"name": default_name})
     header, header_problems = validate_table(
         Header, {key: top[key] for key in Header.model_fields if key in top and key != "sweep"}
     )
     problems += header_problems
     listed_arms: Any = next((file["arm"] for file in reversed(files) if "arm" in file), [])
-    arm_tables = _arm_tables(listed_arms, problems) or [{"name": _default_arm_name(top)}]
+    arm_tables = [
+        {"name": _default_arm_name([*files, table, *options]), **table}
+        for table in _arm_tables(listed_arms, problems) or [{}]
+    ]
     seeds = (1,) if header is None else header.seeds
     key, value = ("seeds", seeds) if len(seeds) > len(arm_tables) else ("arm", arm_tables)
     check_job_count(key, value, len(arm_tables), len(seeds))
@@ -464,10 +478,11 @@ def _build_draft(files: Sequence[Table], changes: list[Override], problems: list
     _unite_sweeps(sweeps, problems)
     swept = _unite_varied_entries(sweeps)
     first_tables = [each.build_table(_first_sweep_values(each.grids)) for each in resolved]
+    missing = find_missing_keys(first_tables)
     arms: list[Arm] = []
     problems_by_arm: dict[str, list[str]] = {}
     for label, table, settings in zip(arm_labels(first_tables), first_tables, resolved, strict=True):
-        arm, arm_problems = validate_arm(table)
+        arm, arm_problems = validate_arm(merge_dotted(table, missing))
         problems_by_arm[label] = [*settings.problems, *_find_two_compute_times(settings.grids), *arm_problems]
         arms += [arm] if arm is not None else []
     problems += [
@@ -475,6 +490,7 @@ def _build_draft(files: Sequence[Table], changes: list[Override], problems: list
         *find_duplicate_names(arms),
         *_find_unused_recipients(arms, changes, swept),
     ]
+    problems += describe_missing_keys(missing, problems, source)
     if problems or header is None:
         error = InvalidDraft(list(dict.fromkeys(problems)))
         error.arms, error.sweep = first_tables, swept
@@ -485,6 +501,8 @@ def _build_draft(files: Sequence[Table], changes: list[Override], problems: list
         arms=tuple(arms),
         source=source,
         tables=tuple(each.build_table({}) for each in resolved),
+        top_level=top,
+        inherits_arms=bool(listed_arms) and "arm" not in files[-1],
         sweeps=tuple(sweeps),
         own_entries=tuple(each.own_entries for each in resolved),
         graph_origins={arm.name: each.graph_origin for arm, each in zip(arms, resolved, strict=True)},
@@ -648,8 +666,9 @@ def _first_sweep_values(sweep: Mapping[str, Any]) -> Table:
 
 def _find_two_compute_times(sweep: Table) -> Iterator[str]:
     swept = {key for line in sweep for key in split_sweep_keys(line)}
-    if {"compute.time_per_step", "compute.time_per_round"} <= swept:
-        yield "[sweep] has both compute.time_per_step and compute.time_per_round; remove one of the two"
+    keys = [f"compute.{key}" for key in COMPUTE_TIME_KEYS if f"compute.{key}" in swept]
+    if len(keys) > 1:
+        yield f"[sweep] has both {keys[0]} and {keys[1]}; remove one of the two"
 
 
 def _arm_tables(value: Any, problems: list[str]) -> list[Table]:
@@ -673,16 +692,15 @@ def _arm_tables(value: Any, problems: list[str]) -> list[Table]:
     return [{key: item for key, item in table.items() if key not in shared} for table in value]
 
 
-def _default_arm_name(defaults: Table) -> Any:
-    """Return the name of the only arm of a file without ``[[arm]]``: the name of its algorithm."""
-    algorithm = defaults.get("algorithm")
-    name = algorithm.get("name") if isinstance(algorithm, Mapping) else algorithm
+def _default_arm_name(layers: Sequence[Table]) -> str:
+    """Return the name of the algorithm that the last of an arm's ``layers`` selects."""
+    name = look_up(reduce(merge_tables, layers), "algorithm.name")
     return name.rpartition(":")[2] if isinstance(name, str) and name.rpartition(":")[2] else "arm"
 
 
 def _find_unknown_arms(tables: Sequence[Table], changes: Sequence[Override]) -> Iterator[str]:
     """Yield a problem for each option ``--set arm.NAME.key=value`` whose arm is not among the ``tables``."""
-    names = [str(table["name"]) for table in tables if "name" in table]
+    names = [str(table["name"]) for table in tables]
     for change in changes:
         if change.arm is not None and change.arm not in names:
             key = f"--set {format_key_path('arm', change.arm)}"

@@ -293,6 +293,8 @@ class JobSpec:
     world: WorldSpec
     regions: tuple[str, ...] | None = None
     """The region of each node in the emulated network, or None if the network has no regions."""
+    chosen: Mapping[str, float] = field(default_factory=dict)
+    """The values that the planner has chosen for the size of this job, by their dotted keys."""
     footprint: Footprint = field(default_factory=Footprint)
     """The sizes for the estimates of memory and work, which ``measure_footprints`` fills in."""
 

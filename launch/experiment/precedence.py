@@ -15,7 +15,7 @@ from decentral.launch.experiment.schema import GraphOrigin, split_sweep_keys
 from decentral.launch.experiment.tables import (
     Table,
     expand_shorthand,
-    find_alternative_key,
+    list_alternative_keys,
     list_values,
     look_up,
     merge_dotted,
@@ -124,8 +124,9 @@ def _is_replaced(line: str, layer: Layer) -> bool:
     """Return whether ``layer`` has other entries or alternative keys for all keys of the entry ``line``."""
 
     def has_substitute(key: str) -> bool:
-        other = find_alternative_key(key) or ""
-        return not layer.swept_keys.isdisjoint([key, other]) or look_up(layer.values, other) is not None
+        others = list_alternative_keys(key)
+        is_swept = not layer.swept_keys.isdisjoint([key, *others])
+        return is_swept or any(look_up(layer.values, other) is not None for other in others)
 
     return line not in layer.grids and all(map(has_substitute, split_sweep_keys(line)))
 
@@ -192,7 +193,7 @@ def _find_held_scenario(line: str, rows: Sequence[Any], layer: Layer) -> Iterato
     )
 
     if layer.origin == "arm" and len(rows) > 1 and is_scenario(line):
-        keys = [each for key in split_sweep_keys(line) for each in (key, find_alternative_key(key)) if each]
+        keys = [each for key in split_sweep_keys(line) for each in (key, *list_alternative_keys(key))]
         key = next((key for key in keys if look_up(layer.values, key) is not None), keys[0])
         problem = f'the sweep entry "{line}" lists scenarios, in all of which every arm must run'
         advice = "remove this setting from the arm, or write a [sweep] without that entry"

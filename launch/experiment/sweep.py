@@ -34,7 +34,7 @@ from decentral.launch.experiment.schema import (
     split_sweep_keys,
     to_hashable,
 )
-from decentral.launch.experiment.shared_graph import assign_graphs
+from decentral.launch.experiment.shared_graph import apply_default_graph
 from decentral.launch.experiment.tables import merge_dotted
 from decentral.notes import Note
 from decentral.results.reading.scenarios import is_scenario
@@ -49,12 +49,12 @@ def expand_draft(draft: Draft) -> Experiment:
     Each arm is expanded only over the swept keys that apply to it. For example, ``algorithm.X`` applies only
     if the arm's algorithm has a setting X, and ``fragments`` applies only if the algorithm sends fragments.
 
-    ``assign_graphs`` then decides which arms keep the topology from the top level of the file. The user's
-    modules must already be importable.
+    The arms still have the topology that the file gives them, whether or not they use it. The user's modules
+    must already be importable.
 
     Raises:
-        ConfigError: no arm uses a swept key, a swept value makes an arm invalid, an arm would ignore the
-            top-level topology, or ``[tune]`` cannot be carried out.
+        ConfigError: no arm uses a swept key, a swept value makes an arm invalid, or ``[tune]`` cannot be
+            carried out.
     """
     remarks = []
     if draft.tune is not None and _holds_all_tuned_values(draft):
@@ -68,10 +68,9 @@ def expand_draft(draft: Draft) -> Experiment:
             format_problem("tune", tune_table, "there is no [sweep] with values to choose from", advice)
         )
     arms, variants = _expand_sweep(draft) if any(draft.sweeps) else (draft.arms, {})
-    bases = {arm.name: variants[arm.name].arm if variants else arm.name for arm in arms}
     return Experiment(
         **{name: getattr(draft, name) for name in Header.model_fields},
-        arms=assign_graphs(arms, bases, draft),
+        arms=arms,
         source=draft.source,
         variants=variants if draft.sweep else {},
         remarks=tuple(remarks),
@@ -192,7 +191,9 @@ def _applies_to(arm: Arm, key: str, line: str, values: Any) -> bool:
     algorithm = registry.init_fields(registry.resolve("algorithm", arm.algorithm.name))
     table = key.partition(".")[0]
     needed = {"fragments": "fragmenter", "topology": "topology"}.get(table)
-    if (needed is not None and needed not in algorithm) or (table == "topology" and arm.topology is None):
+    if needed is not None and needed not in algorithm:
+        return False
+    if table == "topology" and apply_default_graph(arm).topology is None:
         return False
     if table == "mix":  # only the rule's own package knows its settings
         return "mix" in algorithm and (key == "mix" or arm.mix is not None)
@@ -205,6 +206,8 @@ def _setting_keys(arm: Arm, kind: Kind) -> set[str]:
 
     ``kind`` selects the component, such as the algorithm or the topology.
     """
+    if kind == "topology":
+        arm = apply_default_graph(arm)
     if kind == "mix" or (component := arm.components.get(kind)) is None:
         return set()
     names = registry.setting_names(kind, component.name) | type(component).model_fields.keys() - {"settings"}

@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from decentral.launch.experiment.schema import COMPONENT_KEYS
+from decentral.launch.experiment.schema import COMPONENT_KEYS, COMPUTE_TIME_KEYS
 
 Table = dict[str, Any]
 
 COMPONENT_TABLES = {*COMPONENT_KEYS.values(), "train.optimizer", "train.schedule", "adversaries.attack"}
 _NON_COMPONENT_KEYS = {"data": ("partition", "validation", "public_samples")}
 """Keys in a component's table that are not settings of that component."""
-_EXCLUSIVE_KEYS = {
-    "train": {"local_steps": "full_epochs", "full_epochs": "local_steps"},
-    "compute": {"time_per_step": "time_per_round", "time_per_round": "time_per_step"},
-    "adversaries": {"count": "nodes", "nodes": "count"},
+GRAPHS_WITH_DEGREE = ("regular", "epidemic", "vn_regular", "small_world")
+"""The built-in random graphs, to which a ``topology.degree`` without a graph's name applies."""
+_EXCLUSIVE_KEYS: Mapping[str, Sequence[str]] = {
+    "train": ("local_steps", "full_epochs"),
+    "compute": COMPUTE_TIME_KEYS,
+    "adversaries": ("count", "nodes"),
 }
+"""The keys of a table of which each replaces the others."""
 
 
 def nest_value(keys: Sequence[str], value: Any) -> Table:
@@ -30,21 +33,28 @@ def merge_tables(base: Mapping[str, Any], override: Mapping[str, Any], path: str
     ``path`` is the dotted key of both tables in the experiment file, such as ``"train"``.
 
     Some keys of ``base`` are dropped. If ``override`` names another component, such as another algorithm, the
-    old component's settings are dropped. If ``override`` sets one of two alternative keys, such as
-    ``local_steps`` and ``full_epochs``, the other key is dropped.
+    old component's settings are dropped. If ``override`` sets one of several alternative keys, such as
+    ``local_steps`` and ``full_epochs``, the other keys are dropped.
     """
     result = dict(base)
-    if path in COMPONENT_TABLES and "name" in override and override["name"] != base.get("name"):
+    if path in COMPONENT_TABLES and "name" in override and not _keeps_settings(base, override["name"], path):
         result = {key: base[key] for key in _NON_COMPONENT_KEYS.get(path, ()) if key in base}
-    for key, other in _EXCLUSIVE_KEYS.get(path, {}).items():
-        if key in override:
-            result.pop(other, None)
+    alternatives = _EXCLUSIVE_KEYS.get(path, ())
+    if any(key in override for key in alternatives):
+        result = {key: value for key, value in result.items() if key not in alternatives}
     for key, value in override.items():
         child_path = f"{path}.{key}" if path else key
         old, new = expand_shorthand(result.get(key), child_path), expand_shorthand(value, child_path)
         mergeable = isinstance(old, Mapping) and isinstance(new, Mapping)
         result[key] = merge_tables(old, new, child_path) if mergeable else value
     return result
+
+
+def _keeps_settings(table: Mapping[str, Any], name: object, path: str) -> bool:
+    """Return whether the settings in the component's ``table`` are also meant for the component ``name``."""
+    if "name" in table:
+        return bool(table["name"] == name)
+    return path == "topology" and name in GRAPHS_WITH_DEGREE
 
 
 def expand_shorthand(value: Any, path: str) -> Any:
@@ -84,8 +94,10 @@ def list_values(table: Mapping[str, Any], path: str = "") -> Iterator[tuple[str,
             yield key, value
 
 
-def find_alternative_key(key: str) -> str | None:
-    """Return the key that replaces ``key``, such as ``train.full_epochs`` for ``train.local_steps``."""
+def list_alternative_keys(key: str) -> list[str]:
+    """Return the keys that replace ``key``, such as ``train.full_epochs`` for ``train.local_steps``."""
     path, _, name = key.rpartition(".")
-    other = _EXCLUSIVE_KEYS.get(path, {}).get(name)
-    return other and f"{path}.{other}"
+    alternatives = _EXCLUSIVE_KEYS.get(path, ())
+    if name not in alternatives:
+        return []
+    return [f"{path}.{other}" for other in alternatives if other != name]

@@ -2,31 +2,66 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 import numpy as np
 
-from decentral.errors import ConfigError, format_problem
+from decentral.errors import ConfigError, format_problem, format_toml_value
 from decentral.launch.experiment import registry
+from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment
 from decentral.launch.plan.checks.size_checks import check_nodes
 from decentral.launch.plan.compose import SharedCache, build_network, build_preset, build_timeline
 from decentral.launch.plan.servers import is_centralized
 from decentral.network.model import NetworkModel, asks_for_packets
+from decentral.results.reading.scenarios import group_arms
 from decentral.seeding import Seeds
 
 
 def choose_networks(experiment: Experiment, cache: SharedCache) -> Experiment:
     """Return ``experiment`` with the network's model written into each arm that leaves it open.
 
-    If one arm needs packets, all of these arms get packets, so that no arm escapes TCP.
+    Each arm chooses alone. It gets packets if it has a limited bandwidth or packet loss.
     """
     seeds = Seeds(experiment.seeds[0])
     arms = [_use_stated_loss(_limit_stated_downloads(arm, seeds, cache), cache) for arm in experiment.arms]
-    if any(map(_is_open, arms)) and any(_needs_packets(arm, seeds, cache) for arm in arms):
-        arms = [_with_setting(arm, tcp=True) if _is_open(arm) else arm for arm in arms]
+    arms = [_with_setting(arm, tcp=True) if _chooses_packets(arm, seeds, cache) else arm for arm in arms]
     return experiment.model_copy(update={"arms": tuple(arms)})
+
+
+def check_network_models(experiment: Experiment, jobs: Sequence[JobSpec]) -> None:
+    """Raise ConfigError if an arm with latency would escape TCP, while a rival has to use it.
+
+    Args:
+        experiment: the arms as the user wrote them.
+        jobs: one job of each arm.
+    """
+    ranked = [job for job in jobs if not job.world.centralized]
+    open_arms = {arm.name for arm in experiment.arms if _is_open(arm)}
+    with_packets = {job.arm.name for job in ranked if job.world.network.settings.tcp}
+    undecided = open_arms - with_packets
+    escaping = {job.arm.name for job in ranked if job.arm.name in undecided and _has_latency(job)}
+    if not with_packets or not escaping:
+        return
+    for _, names in group_arms(experiment.resolved(), [job.arm.name for job in ranked]):
+        packet_arm = next((name for name in names if name in with_packets), None)
+        flow_arm = next((name for name in names if name in escaping), None)
+        if packet_arm is not None and flow_arm is not None:
+            problem = (
+                f"arm {format_toml_value(packet_arm)} sends TCP packets, but arm {format_toml_value(flow_arm)} "
+                "would send flows, which need no round trips for their latency"
+            )
+            advice = "add network.tcp = true to the second arm, or network.tcp = false if it is meant to"
+            raise ConfigError(format_problem("network.tcp", None, problem, advice))
+
+
+def _has_latency(job: JobSpec) -> bool:
+    network, timeline = job.world.network_with_server, job.world.timeline
+    return any(network.range_over_links(network.latency_ns)) or (
+        timeline is not None and timeline.adds_latency
+    )
 
 
 def _is_open(arm: Arm) -> bool:
@@ -38,12 +73,14 @@ def _is_open(arm: Arm) -> bool:
     return False
 
 
-def _needs_packets(arm: Arm, seeds: Seeds, cache: SharedCache) -> bool:
+def _chooses_packets(arm: Arm, seeds: Seeds, cache: SharedCache) -> bool:
     settings = arm.network.settings
+    if not _is_open(arm):
+        return False
     if asks_for_packets(settings):
         return True
     with suppress(ConfigError):
-        if not _is_open(arm) or is_centralized(arm):
+        if is_centralized(arm):
             return False
         server_mbps = [arm.algorithm.settings.get(f"server_{link}_mbps") for link in ("upload", "download")]
         if settings.get("loss") or any(server_mbps):

@@ -22,6 +22,7 @@ from decentral.launch.hosts.memory import format_bytes
 from decentral.launch.placement.assignment import Placement, place_by_facts
 from decentral.launch.placement.requirements import check_facts, estimate_host_memory
 from decentral.launch.placement.spread import Spread, find_eligible_hosts
+from decentral.launch.plan.compose import SharedCache, count_local_steps
 from decentral.launch.plan.estimates.traffic import estimate_outgoing_bytes, estimate_traffic
 from decentral.launch.plan.problems import check_arms
 from decentral.launch.plan.study import Study
@@ -31,6 +32,7 @@ from decentral.network import presets
 from decentral.network.formats import position_paths
 from decentral.network.model import BPS_PER_MBPS, NS_PER_MS
 from decentral.topology import graph_files
+from decentral.topology.models_per_round import choose_models_per_round
 
 UNKNOWN = "unknown"
 NONE = "-"
@@ -77,12 +79,12 @@ def list_built_ins() -> dict[str, dict[str, str]]:
 
 PLAN_HEADER = (
     *("arm", "algorithm", "topology", "n", "ends after", "compute"),
-    *("K", "d", "messages", "enqueued", "enqueued per job"),
+    *("K", "d", "models", "messages", "enqueued", "enqueued per job"),
 )
 PLAN_LEGEND = (
     "n: nodes; K: fragments per model; d: model parameters; compute: training time per round, without "
     "jitter\n"
-    "The columns 'messages' and 'enqueued' are per node and round. A job is one arm with one seed."
+    "The columns 'models', 'messages' and 'enqueued' are per node and round. A job is one arm with one seed."
 )
 
 
@@ -124,14 +126,16 @@ def plan_rows(jobs: Sequence[JobSpec]) -> list[list[str]]:
         rounds, limit_s = arm.run.max_rounds, arm.run.time_limit_s
         limits = [] if rounds is None else [_format_count(rounds, "round")]
         limits += [] if limit_s is None else [f"{limit_s:g} s"]
-        traffic = [NONE] * 3
+        traffic = [NONE] * 4
         if estimate is not None:
-            sent_bytes = (estimate.models + estimate.server_models) * model.model_bytes
+            models = estimate.models + estimate.server_models
+            sent_bytes = models * model.model_bytes
             per_job = NONE
             # The clients of an asynchronous server take part in only some of its rounds.
             if rounds is not None and not job.world.has_asynchronous_server:
                 per_job = format_bytes(sent_bytes * arm.nodes * rounds)
             traffic = [
+                f"{models:.3g}",
                 f"{estimate.messages + estimate.server_messages:.4g}",
                 format_bytes(sent_bytes),
                 per_job,
@@ -169,6 +173,33 @@ def _format_compute_time(job: JobSpec) -> str:
     shortest, longest = f"{min(times_s):.4g}", f"{max(times_s):.4g}"
     times = f"{shortest} s" if shortest == longest else f"{shortest} to {longest} s"
     return f"{times} on average (depends on the node's samples)" if arm.train.full_epochs else times
+
+
+def describe_chosen_values(jobs: Sequence[JobSpec]) -> list[str]:
+    """Return a line for each value that the planner has chosen, with the arms that have it."""
+    arms: dict[str, list[str]] = {}
+    for job in jobs:
+        for key, value in job.chosen.items():
+            setting = f"{key} = {value:g}"
+            if key == "algorithm.exchanges":
+                setting += _describe_fewer_exchanges(job, int(value))
+            arms.setdefault(setting, []).append(job.arm.name)
+    return [
+        f"default for {'all arms' if len(names) == len(jobs) else _name_arms(names)}: {setting}"
+        for setting, names in sorted(arms.items())
+    ]
+
+
+def _describe_fewer_exchanges(job: JobSpec, exchanges: int) -> str:
+    """Return a clause if the local steps allow fewer exchanges than other algorithms send models."""
+    steps = exchanges if job.training.untrained else min(count_local_steps(job, SharedCache()))
+    possible, models = min(exchanges, steps), choose_models_per_round(job.arm.nodes)
+    if possible == models:
+        return ""
+    return (
+        f". A node exchanges at most once per local step, so it may send only {possible} instead of {models} "
+        "models per round"
+    )
 
 
 _MAX_NETWORKS = 6

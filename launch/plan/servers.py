@@ -142,7 +142,10 @@ def find_server_model_problems(
         if period.until_s is None and arm.run.time_limit_s is None:
             expectation = "an endless outage could make the server wait forever"
             key = format_key_location(place, "until_s")
-            yield format_problem(key, None, expectation, "set this key or run.time_limit_s")
+            advice = "set this key or run.time_limit_s"
+            if read_fedavg_settings(arm).get("deadline_s", 0) is None:
+                advice = "set this key, or set both run.time_limit_s and algorithm.deadline_s"
+            yield format_problem(key, None, expectation, advice)
             return
 
 

@@ -14,7 +14,7 @@ from decentral.launch.experiment import registry
 from decentral.launch.experiment.document import InvalidDraft, read_experiment
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.robust_rules import check_model_counts
-from decentral.launch.experiment.schema import Arm, Experiment, split_sweep_keys
+from decentral.launch.experiment.schema import Arm, Draft, Experiment, split_sweep_keys
 from decentral.launch.experiment.sweep import (
     expand_draft,
     name_tuned_arms,
@@ -23,11 +23,11 @@ from decentral.launch.experiment.sweep import (
 )
 from decentral.launch.experiment.tables import Table
 from decentral.launch.experiment.traffic import SAMPLED_NODES
+from decentral.launch.plan.checks.departed_clients import check_departed_clients
 from decentral.launch.plan.checks.early_stop import find_stop_problems, with_stop_target, without_stopping
 from decentral.launch.plan.checks.idle_nodes import check_idle_nodes
 from decentral.launch.plan.checks.misleading_settings import (
     check_misleading_settings,
-    find_missing_fragment_count,
 )
 from decentral.launch.plan.checks.mixing_matrices import check_matrices
 from decentral.launch.plan.checks.part_checks import extract_components, find_component_problems
@@ -35,8 +35,9 @@ from decentral.launch.plan.checks.size_checks import check_duration, check_messa
 from decentral.launch.plan.compose import SharedCache, compose_job
 from decentral.launch.plan.estimates.traffic import SAMPLED_FRAGMENTS, estimate_traffic
 from decentral.launch.plan.evaluation_defaults import align_evaluations, choose_counted_nodes
+from decentral.launch.plan.graph_choice import assign_graphs, check_graph_choice
 from decentral.launch.plan.isolation import run_isolated
-from decentral.launch.plan.network_choice import choose_networks
+from decentral.launch.plan.network_choice import check_network_models, choose_networks
 from decentral.launch.plan.problems import (
     check_arms,
     collect_problems,
@@ -44,7 +45,6 @@ from decentral.launch.plan.problems import (
     translate_user_errors,
 )
 from decentral.launch.plan.processors import check_matched_processors, fill_in_compute_times
-from decentral.launch.plan.shared_compute import share_compute_times
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.run_folder.input_files import find_ambiguous_paths, read_input_files
 from decentral.launch.user_code.user_modules import attach_named_files, make_importable
@@ -87,8 +87,7 @@ class Study:
         Raises:
             ConfigError: ``names`` is empty, or the experiment has no such arm.
         """
-        variants = self.experiment.variants
-        bases = {arm.name: variants[arm.name].arm if variants else arm.name for arm in self.experiment.arms}
+        bases = {arm.name: self.experiment.find_base_name(arm) for arm in self.experiment.arms}
         known = {*bases.values(), *(bases if self.tuning is None else ())}
         for name in names or [""]:
             if name not in known:
@@ -214,25 +213,46 @@ def load_study_file(
         raise ConfigError(problems) from None
     make_importable(draft.arms, *folders, sweep=draft.sweep, reload=reimport)
     try:
-        folder = folders[0] if folders else Path()
-        experiment = attach_named_files(expand_draft(draft), folder)
-        check_arms(experiment.arms, partial(find_ambiguous_paths, folder))
-        check_arms(experiment.arms, find_missing_fragment_count)
-        experiment = choose_counted_nodes(experiment)
-        with translate_user_errors(experiment.arms):
-            experiment = fill_in_compute_times(experiment)
-        study = build_study(experiment if trained else without_training(experiment), max_jobs)
-        check_misleading_settings(experiment.arms, study.first_jobs)
-        with translate_user_errors(experiment.arms):
-            check_matched_processors(study.experiment, study.jobs)
-            check_idle_nodes(study.jobs)
-        return study
+        return _plan_draft(draft, folders[0] if folders else Path(), trained, max_jobs)
     except ConfigError as error:
         if further_problems := _find_further_problems(
             error, [arm.model_dump() for arm in draft.arms], draft.sweep, trained
         ):
             raise ConfigError([*error.problems, *further_problems]) from error
         raise
+
+
+def _plan_draft(draft: Draft, folder: Path, trained: bool, max_jobs: int | None) -> Study:
+    """Fill in the defaults of a user's experiment, build its jobs, and refuse what would mislead.
+
+    A stored run does not pass through here, so it keeps its settings and meets no new refusal.
+
+    Raises:
+        ConfigError: the experiment is invalid. The error lists all problems that are independent.
+    """
+    problems: list[str] = []
+    written = attach_named_files(expand_draft(draft), folder)
+    check_arms(written.arms, partial(find_ambiguous_paths, folder))
+    with translate_user_errors(written.arms):
+        collect_problems(problems, partial(check_graph_choice, written, draft))
+        experiment = choose_counted_nodes(assign_graphs(written, draft))
+        fill_in = partial(fill_in_compute_times, experiment, draft.top_level)
+        experiment = collect_problems(problems, fill_in) or experiment
+        try:
+            study = build_study(experiment if trained else without_training(experiment), max_jobs)
+        except ConfigError as error:
+            raise type(error)([*problems, *error.problems]) from error
+        for check in (
+            partial(check_misleading_settings, experiment.arms, study.first_jobs),
+            partial(check_matched_processors, study.experiment, study.jobs),
+            partial(check_network_models, experiment, study.first_jobs),
+            partial(check_idle_nodes, study.experiment, study.jobs),
+            partial(check_departed_clients, study.jobs),
+        ):
+            collect_problems(problems, check)
+    if problems:
+        raise ConfigError(problems)
+    return study
 
 
 def _find_further_problems(
@@ -273,8 +293,8 @@ def build_study(experiment: Experiment, max_jobs: int | None = None) -> Study:
         DataError: a dataset is missing.
     """
     cache, all_jobs = SharedCache(), list[JobSpec]()
-    with translate_user_errors(experiment.arms):  # The tuning must use the compute times of the final jobs.
-        experiment = share_compute_times(choose_networks(experiment, cache), cache)
+    with translate_user_errors(experiment.arms):
+        experiment = choose_networks(experiment, cache)
     tuning_study = None
     if experiment.tune is not None:
         tuning_study = build_study(tuning_experiment(experiment), max_jobs)
@@ -288,7 +308,7 @@ def build_study(experiment: Experiment, max_jobs: int | None = None) -> Study:
 
     with translate_user_errors(experiment.arms):
         check_arms(experiment.arms, add_jobs)
-    jobs = align_evaluations(all_jobs, experiment.target)
+        jobs = align_evaluations(all_jobs, experiment.target, cache)
     arms = tuple({job.arm.name: job.arm for job in jobs}.values())
     # The target refers to the task's metric, so it has no meaning without training.
     target = experiment.target if any(arm.train.mode != "none" for arm in arms) else None

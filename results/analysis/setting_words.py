@@ -17,6 +17,7 @@ _NAMES = {
     "compute.slow_nodes": "nodes with slow processors",
     "compute.slow_factor": "slowdown of the slow processors",
     "compute.time_per_round": "training time per round (s)",
+    "compute.time_per_sample": "training time per sample (s)",
     "compute.time_per_step": "training time per step (s)",
     "data.partition.alpha": "Dirichlet concentration",
     "network.queue_ms": "queue length (ms)",

@@ -121,7 +121,9 @@ def describe_compute_time(settings: Mapping[str, Any]) -> str:
     """Return a description of how an arm's compute time is determined, or "" if its settings do not say."""
     compute = settings.get("compute", {})
     rule = compute.get("time_per_round", "")
-    if compute.get("time_per_step"):
+    if compute.get("time_per_sample"):
+        rule = f"{compute['time_per_sample']:g} s per sample"
+    elif compute.get("time_per_step"):
         rule = f"{compute['time_per_step']:g} s per local step"
     elif rule == "match_comm":
         recipients = compute.get("recipients")

@@ -53,7 +53,6 @@ class Trial(NamedTuple):
     warnings: tuple[str, ...] = ()
     checkpoint_obstacle: str | None = None
     training_calls: frozenset[str] = frozenset()
-    last_round_steps: float = 0.0
     shared_variables: tuple[str, ...] = ()
     samples: int | None = None
     output: str = ""
@@ -122,7 +121,6 @@ def _examine(short: JobSpec, long: JobSpec, timed: JobSpec | None) -> Trial:
         warnings=tuple(format_problem("algorithm.name", name, *finding) for finding in findings),
         checkpoint_obstacle=watch.find_checkpoint_obstacle(),
         training_calls=first.training_calls,
-        last_round_steps=first.last_round_steps,
         shared_variables=shared_variables,
     )
 

@@ -195,15 +195,6 @@ def find_training_calls(job: JobSpec, cache: SharedCache) -> frozenset[str] | No
     return None if trial is None else trial.training_calls
 
 
-def find_steps_per_round(job: JobSpec, cache: SharedCache) -> float | None:
-    """Return how many local steps a custom algorithm takes per round in a trial, or None if unknown.
-
-    The last round of the trial counts, because the first round may have a setup step.
-    """
-    trial = observe_trial(job, cache)
-    return None if trial is None else trial.last_round_steps
-
-
 def observe_trial(job: JobSpec, cache: SharedCache) -> Trial | None:
     """Run the first rounds of a custom algorithm without training, and return what it did.
 

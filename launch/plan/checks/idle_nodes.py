@@ -8,6 +8,7 @@ from decimal import ROUND_CEILING, Context
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import ConfigError, format_problem, format_toml_value
 from decentral.launch.experiment.job_spec import JobSpec
+from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.compose import SharedCache, count_local_steps
 from decentral.launch.plan.estimates.durations import estimate_round_s
 from decentral.launch.plan.processors import has_emulated_processors
@@ -17,9 +18,9 @@ MAX_SPREAD = 1.5
 _TOLERANCE = 1e-6
 
 
-def check_idle_nodes(jobs: Sequence[JobSpec]) -> None:
+def check_idle_nodes(experiment: Experiment, jobs: Sequence[JobSpec]) -> None:
     """Raise ConfigError if several arms are compared, and one has unequal nodes that no time limit ends."""
-    if len({job.arm.name for job in jobs}) < 2:
+    if len({(experiment.find_base_name(arm), arm.algorithm.name) for arm in experiment.arms}) < 2:
         return
     cache = SharedCache()
     for job in filter(_ends_node_by_node, jobs):

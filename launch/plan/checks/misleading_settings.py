@@ -9,8 +9,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Protocol, runtime_checkable
 
-from decentral.errors import format_problem, format_toml_value
-from decentral.launch.experiment.algorithm_traits import read_class_traits
+from decentral.errors import format_problem
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.schema import Arm
@@ -49,20 +48,6 @@ def check_misleading_settings(arms: Sequence[Arm], jobs: Sequence[JobSpec]) -> N
 
     with translate_user_errors(arms):
         check_arms(arms, find_problems)
-
-
-def find_missing_fragment_count(arm: Arm) -> Iterator[str]:
-    """Yield a problem if the arm's algorithm is about fragments, but the user has not chosen their number."""
-    if (
-        "count" not in arm.fragments.model_fields_set
-        and read_class_traits(arm.algorithm).needs_fragment_count
-    ):
-        problem = f"algorithm {format_toml_value(arm.algorithm.name)} needs the number of fragments"
-        advice = (
-            "add fragments.count to the arm (the papers use 16 for Mosaic and Shatter and 10 for DivShare, "
-            "and 1 sends whole models)"
-        )
-        yield format_problem("fragments.count", None, problem, advice)
 
 
 def _find_reseeding(job: JobSpec) -> list[str]:

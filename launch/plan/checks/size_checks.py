@@ -12,6 +12,7 @@ from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.limits import MAX_ROUNDS, MAX_TIMER_EVENTS
 from decentral.launch.experiment.registry import custom_module_name
 from decentral.launch.experiment.schema import Arm
+from decentral.launch.experiment.tables import GRAPHS_WITH_DEGREE
 from decentral.launch.experiment.traffic import has_irregular_traffic
 from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.memory_limit import check_memory
@@ -55,7 +56,7 @@ def check_graphs(arm: Arm, topology: Topology | None, fragmenter: Fragmenter, mo
     """Raise ConfigError if there are too many fragments, or a random topology would not fit in memory."""
     if fragmenter.count > model.entries:
         fragmenter.split([prod(shape) for _, shape in model.shapes])  # Raises before it builds the map.
-    if arm.topology is None or arm.topology.name not in ("regular", "epidemic", "vn_regular", "small_world"):
+    if arm.topology is None or arm.topology.name not in GRAPHS_WITH_DEGREE:
         return
     graphs = fragmenter.count if getattr(topology, "per_fragment", arm.topology.name == "vn_regular") else 1
     degree = arm.topology.settings["degree"]

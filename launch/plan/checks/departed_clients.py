@@ -1,0 +1,64 @@
+"""Refuse a job of FedAvg whose server would wait until the end for a client that has left."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from decentral.errors import ConfigError, format_number, format_problem, merge_arm_problems
+from decentral.launch.experiment import registry
+from decentral.launch.experiment.job_spec import JobSpec
+from decentral.launch.plan.estimates.durations import estimate_round_s
+from decentral.launch.plan.servers import read_fedavg_settings
+from decentral.nodes.fedavg import FedAvg
+
+_DEADLINE_ROUNDS = 2
+"""The recommended deadline, in estimated rounds of the slowest node."""
+
+
+def check_departed_clients(jobs: Sequence[JobSpec]) -> None:
+    """Raise ConfigError if FedAvg has no deadline, although a client is offline until the time limit."""
+    problems_by_arm: dict[str, list[str]] = {}
+    for job in filter(_waits_for_all_clients, jobs):
+        label = f'arm "{job.arm.name}"'
+        if label not in problems_by_arm and (departure := _find_first_departure(job)) is not None:
+            problems_by_arm[label] = [_describe_departure(job, *departure)]
+    if problems_by_arm:
+        others: dict[str, list[str]] = {f'arm "{job.arm.name}"': [] for job in jobs}
+        raise ConfigError(merge_arm_problems(others | problems_by_arm))
+
+
+def _waits_for_all_clients(job: JobSpec) -> bool:
+    """Return whether ``job`` runs the loops of FedAvg without a deadline."""
+    settings = read_fedavg_settings(job.arm)
+    if not settings or settings["deadline_s"] is not None:
+        return False
+    return getattr(registry.resolve("algorithm", job.arm.algorithm.name), "run", None) is FedAvg.run
+
+
+def _find_first_departure(job: JobSpec) -> tuple[float, int] | None:
+    """Return the time and the node of the first absence that lasts until the time limit, if there is one."""
+    timeline, limit_s = job.world.timeline, job.arm.run.time_limit_s
+    if timeline is None or limit_s is None:
+        return None
+    departures = []
+    for node in range(job.arm.nodes):
+        changes_s = [time_s for time_s in timeline.list_away_times_s(node) if time_s < limit_s]
+        is_away_at_limit = len(changes_s) % 2 == 1
+        # A server that samples its clients never calls a node that has not joined.
+        if is_away_at_limit and (changes_s[-1] > 0 or job.world.synchronous):
+            departures.append((changes_s[-1], node))
+    return min(departures, default=None)
+
+
+def _describe_departure(job: JobSpec, time_s: float, node: int) -> str:
+    problem = (
+        f"node {node} leaves after {time_s:g} s and does not return before the time limit, so the server "
+        "would wait for it until the end"
+    )
+    waiting_job = replace(job, world=replace(job.world, synchronous=True))  # The estimate then has transfers.
+    round_s = estimate_round_s(waiting_job) or 1.0  # A measured compute time is not known yet.
+    advice = (
+        f"add for example algorithm.deadline_s = {format_number(_DEADLINE_ROUNDS * round_s, 2)} to this arm"
+    )
+    return format_problem("algorithm.deadline_s", None, problem, advice)
