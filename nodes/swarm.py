@@ -26,10 +26,10 @@ class SwarmSgd:
             ``steps_dist = "geometric"``, it is the mean number.
         topology: the graph from which a node chooses its peers. It must be static, connected and undirected.
             By default, a node can choose any other node.
-        steps_dist: how the number of local steps varies between rounds. With ``fixed``, every round has
-            ``train.local_steps`` steps. With ``geometric``, the number is drawn from a geometric distribution
-            whose mean is ``train.local_steps``, as in the analysis of the SwarmSGD paper. A round with more
-            steps takes longer.
+        steps_dist: how the number of local steps varies between rounds. With ``geometric``, the number is
+            drawn from a geometric distribution whose mean is ``train.local_steps``, as in the analysis of the
+            SwarmSGD paper. A round with more steps takes longer. With ``fixed``, equally fast nodes all
+            exchange at the same moment, and overlapping exchanges overshoot the average.
         request_timeout_s: how many seconds a node waits for the answer to a model exchange that it has
             started. After this time, the node gives up and starts a new exchange. Set a timeout if messages
             can be lost. By default, there is no timeout.
@@ -51,7 +51,7 @@ class SwarmSgd:
 
     local_steps: int
     topology: Topology | None = None
-    steps_dist: Literal["fixed", "geometric"] = "fixed"
+    steps_dist: Literal["fixed", "geometric"] = "geometric"
     request_timeout_s: Annotated[float, Gt(0)] | None = None
 
     def check(self, n: int) -> None:

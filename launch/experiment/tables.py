@@ -54,7 +54,7 @@ def _keeps_settings(table: Mapping[str, Any], name: object, path: str) -> bool:
     """Return whether the settings in the component's ``table`` are also meant for the component ``name``."""
     if "name" in table:
         return bool(table["name"] == name)
-    return path == "topology" and name in GRAPHS_WITH_DEGREE
+    return path == "network" or (path == "topology" and name in GRAPHS_WITH_DEGREE)
 
 
 def expand_shorthand(value: Any, path: str) -> Any:

@@ -88,7 +88,7 @@ def _is_unclear(use: GraphUse, origin: str, uses: set[GraphUse]) -> bool:
 
 
 def _describe_ambiguity(arm: Arm, base: str, use: GraphUse, draft: Draft) -> Problem:
-    """Return the problem that ``arm``, named ``base`` in the file, may be meant to use the top-level graph."""
+    """Return the problem that ``arm``, named ``base`` in the file, may be meant to use the shared graph."""
     assert arm.topology is not None
     name = format_toml_value(arm.algorithm.name)
 

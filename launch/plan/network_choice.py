@@ -50,10 +50,11 @@ def check_network_models(experiment: Experiment, jobs: Sequence[JobSpec]) -> Non
         flow_arm = next((name for name in names if name in escaping), None)
         if packet_arm is not None and flow_arm is not None:
             problem = (
-                f"arm {format_toml_value(packet_arm)} sends TCP packets, but arm {format_toml_value(flow_arm)} "
-                "would send flows, which need no round trips for their latency"
+                f"arm {format_toml_value(packet_arm)} sends TCP packets, but arm "
+                f"{format_toml_value(flow_arm)} has no limited link and would send flows, which suffer less "
+                "from latency"
             )
-            advice = "add network.tcp = true to the second arm, or network.tcp = false if it is meant to"
+            advice = "for packets in both arms, add network.tcp = true"
             raise ConfigError(format_problem("network.tcp", None, problem, advice))
 
 
@@ -74,24 +75,25 @@ def _is_open(arm: Arm) -> bool:
 
 
 def _chooses_packets(arm: Arm, seeds: Seeds, cache: SharedCache) -> bool:
-    settings = arm.network.settings
     if not _is_open(arm):
         return False
-    if asks_for_packets(settings):
+    if asks_for_packets(arm.network.settings):
         return True
     with suppress(ConfigError):
-        if is_centralized(arm):
-            return False
-        server_mbps = [arm.algorithm.settings.get(f"server_{link}_mbps") for link in ("upload", "download")]
-        if settings.get("loss") or any(server_mbps):
-            return True
-        preset = build_preset(arm, cache)
-        networks = _list_networks(preset, arm, seeds)
-        if any(network.has_limits for network in networks):
-            return True
-        timeline = build_timeline(arm, preset, networks[0], seeds, cache)
-        return timeline is not None and timeline.sets_bandwidths
+        return not is_centralized(arm) and _has_limits_or_loss(arm, seeds, cache)
     return False
+
+
+def _has_limits_or_loss(arm: Arm, seeds: Seeds, cache: SharedCache) -> bool:
+    server_mbps = [arm.algorithm.settings.get(f"server_{link}_mbps") for link in ("upload", "download")]
+    if arm.network.settings.get("loss") or any(server_mbps):
+        return True
+    preset = build_preset(arm, cache)
+    networks = _list_networks(preset, arm, seeds)
+    if any(network.has_limits for network in networks):
+        return True
+    timeline = build_timeline(arm, preset, networks[0], seeds, cache)
+    return timeline is not None and timeline.sets_bandwidths
 
 
 def _limit_stated_downloads(arm: Arm, seeds: Seeds, cache: SharedCache) -> Arm:

@@ -14,9 +14,8 @@ from itertools import product
 from pathlib import Path
 
 from decentral.launch.experiment.document import read_experiment
-from decentral.launch.experiment.sweep import expand_draft
 from tests.bench.against import time_run
-from tests.support.harness import run_for_outcome
+from tests.support.harness import expand_with_graphs, run_for_outcome
 from tests.support.paths import ROOT
 
 GRID = """
@@ -41,7 +40,7 @@ def main() -> None:
         file = Path(folder) / "grid.toml"
         file.write_text(GRID, encoding="utf-8")
         wall_s, cpu_s = time_run(ROOT, [str(file), "--executor", "inline"])
-        experiment, start_s = expand_draft(read_experiment(file)), time.process_time()
+        experiment, start_s = expand_with_graphs(read_experiment(file)), time.process_time()
         for number, (arm, seed) in enumerate(product(experiment.arms, experiment.seeds)):
             outcome = run_for_outcome(arm, Path(folder) / str(number), seed=seed)
             assert outcome.state == "done", outcome

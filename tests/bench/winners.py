@@ -15,9 +15,9 @@ from pathlib import Path
 import pandas as pd
 
 from decentral.launch.experiment.document import read_experiment
-from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.study import build_study
 from tests.bench.ns3.jobs import measure_job
+from tests.support.harness import expand_with_graphs
 from tests.support.paths import ROOT
 
 EXPERIMENTS = {"digits": "winners/digits", "iid": "winners/iid", "movielens": "winners/movielens"}
@@ -27,7 +27,7 @@ SCENARIO = ["compute.slow_factor", "network.straggler_factor"]
 def load_chosen_study(dataset, nodes, seeds, overrides):
     """Return the study of ``dataset`` with only the variants that have stored results."""
     sizes = [f"nodes={nodes}", f"network.stragglers={nodes // 2}", f"compute.slow_nodes={nodes // 4}"]
-    experiment = expand_draft(read_experiment(Path(EXPERIMENTS[dataset]), sizes + overrides, seeds))
+    experiment = expand_with_graphs(read_experiment(Path(EXPERIMENTS[dataset]), sizes + overrides, seeds))
     rows = pd.read_csv(ROOT / f"docs/curves/winners/{dataset}.csv").to_dict("records")
 
     def is_chosen(arm):

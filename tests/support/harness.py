@@ -16,10 +16,11 @@ from decentral.launch.executors.executor import Executor
 from decentral.launch.executors.inline import InlineExecutor
 from decentral.launch.experiment.document import read_experiment
 from decentral.launch.experiment.registry import init_fields, requires_argument, resolve
-from decentral.launch.experiment.schema import Arm, Experiment
+from decentral.launch.experiment.schema import Arm, Draft, Experiment
 from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.advice.notes import collect_notes
 from decentral.launch.plan.compose import compose_job
+from decentral.launch.plan.graph_choice import assign_graphs, check_graph_choice
 from decentral.launch.plan.study import Study
 from decentral.launch.process.signals import Interruption
 from decentral.launch.progress.display import Progress
@@ -85,7 +86,14 @@ def write_and_load_experiment(folder: Path, text: str, *overrides: str) -> Exper
     """Write ``text`` as an experiment file in ``folder``, and return the experiment with expanded arms."""
     path = folder / "experiment.toml"
     path.write_text(text, encoding="utf-8")
-    return expand_draft(read_experiment(path, overrides))
+    return expand_with_graphs(read_experiment(path, overrides))
+
+
+def expand_with_graphs(draft: Draft) -> Experiment:
+    """Return the experiment of ``draft``, with its sweeps expanded and a graph in each arm that uses one."""
+    experiment = expand_draft(draft)
+    check_graph_choice(experiment, draft)
+    return assign_graphs(experiment, draft)
 
 
 class SilentDisplay(Progress):
