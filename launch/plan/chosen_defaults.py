@@ -7,6 +7,7 @@ written into the arm, so that ``resolved.json`` stores them.
 from __future__ import annotations
 
 from contextlib import suppress
+from math import prod
 
 from decentral.errors import ConfigError
 from decentral.launch.experiment import registry
@@ -23,8 +24,11 @@ def choose_fragment_count(arm: Arm, model: Outline) -> Arm:
     count = read_class_traits(arm.algorithm).default_fragments
     if count == 1 or "count" in arm.fragments.model_fields_set:
         return arm
-    pieces = len(model.shapes) if arm.fragments.map == "per_layer" else model.parameters
-    fragments = arm.fragments.model_copy(update={"count": min(count, pieces)})
+    tensors = model.shapes[: len(model.shapes) - len(model.follows)]  # Optimizer state is not split.
+    sizes = [prod(shape) for _, shape in tensors]
+    limits = {"per_layer": len(sizes), "per_tensor": max(sizes, default=1)}
+    limit = limits.get(arm.fragments.map, sum(sizes))  # With more fragments, some would be empty.
+    fragments = arm.fragments.model_copy(update={"count": min(count, limit)})
     return arm.model_copy(update={"fragments": fragments})
 
 
