@@ -112,14 +112,14 @@ def test_independent_problems_are_reported_together(tmp_path):
     top = TIMED + DEPARTURE + 'topology = "ring"\nsweep."train.local_steps" = [1, 8]\n'
     problems = read_problems(tmp_path, top + list_arms("swift", "adpsgd", "fedavg"))
 
-    assert {problem.subject for problem in problems} == {
+    assert {problem.key for problem in problems} == {
         "topology",
         "compute.time_per_sample",
         "algorithm.deadline_s",
     }
 
 
-@pytest.mark.parametrize("nodes", [5, 16])
+@pytest.mark.parametrize("nodes", [7, 16])
 def test_a_first_file_needs_no_names_and_gets_no_note(nodes, tmp_path):
     top = PLAIN.replace("nodes = 8", f"nodes = {nodes}").replace("quadratic", "digits")
     study = load(tmp_path, top + 'network = { name = "star", stragglers = 2 }\n' + FIRST_ARMS)
