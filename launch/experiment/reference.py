@@ -218,7 +218,7 @@ def _parse_args_sections(cls: type) -> dict[str, str]:
 
 
 def _format_default(key: str, value: Mapping[str, Any], schema: Mapping[str, Any]) -> str:
-    if key in schema.get("required", []):
+    if key in schema.get("required", []) and not value.get("has_default"):
         return "required"
     default = value.get("default")
     return "" if default in (None, {}, "") or isinstance(default, dict) else format_toml(default)

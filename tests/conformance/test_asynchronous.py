@@ -84,7 +84,6 @@ def test_nodes_send_only_to_their_neighbors(variant: str, tmp_path: Path) -> Non
     [
         ("adpsgd", {"name": "ring"}, "cycle of odd length"),
         ("swarm", {"name": "epidemic", "settings": {"degree": 2}}, "needs a static undirected graph"),
-        ("divshare", {"name": "ring"}, "only 2 neighbors to send to; use at most 2"),
     ],
 )
 def test_graphs_that_an_algorithm_cannot_use_are_refused(
@@ -92,6 +91,13 @@ def test_graphs_that_an_algorithm_cannot_use_are_refused(
 ) -> None:
     with pytest.raises(ConfigError, match=expected_error):
         compose_job(make_network_arm(name, topology=topology, nodes=7), 1)
+
+
+def test_divshare_has_at_most_as_many_recipients_as_neighbors() -> None:
+    ring = {"topology": {"name": "ring"}, "nodes": 7}
+    assert compose_job(make_network_arm("divshare", **ring), 1).arm.algorithm.settings["recipients"] == 2
+    with pytest.raises(ConfigError, match="2 neighbors to send to; use at most 2"):
+        compose_job(make_network_arm("divshare", {"recipients": 3}, **ring), 1)
 
 
 def get_round_end_times(lines: list[dict[str, Any]]) -> list[float]:
@@ -137,7 +143,9 @@ def test_queue_rules_determine_backlog_and_staleness(name: str, tmp_path: Path) 
 
 def test_a_straggler_delivers_its_share_of_random_fragments(tmp_path: Path) -> None:
     """With 1/5 of the bandwidth, a node delivers a random 1/5 of its fragments (algorithms.md 2.6)."""
-    config = make_network_arm("divshare", {}, network=star(stragglers=4, sd_mbps=0.0), rounds=40)
+    config = make_network_arm(
+        "divshare", {"recipients": 6}, network=star(stragglers=4, sd_mbps=0.0), rounds=40
+    )
     run(config, tmp_path)
     shares = {}
     for node, sums in read_message_totals(tmp_path).items():

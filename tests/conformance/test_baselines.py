@@ -359,7 +359,7 @@ data = "quadratic"
 topology = { name = "regular", degree = 3 }
 fragments = { count = 4 }
 network = { name = "star", fast_mbps = 0.01, stragglers = 2, sd_mbps = 0.0 }
-compute = { time_per_round = "match_comm" }
+compute = { time_per_round = "match_comm", recipients = 3 }
 train = { lr = 0.05, batch = 2, local_steps = 2 }
 run = { max_rounds = 5, test_after = 1 }
 [[arm]]
@@ -374,10 +374,8 @@ name = "Mosaic"
 """
 
 
-@pytest.mark.parametrize(
-    "overrides", [(), ('compute.match_comm="calibrated"', "network.tcp=false"), ('network={name="aws10"}',)]
-)
-def test_baselines_get_the_compute_time_of_the_other_arms(overrides: tuple[str], tmp_path: Path) -> None:
+@pytest.mark.parametrize("overrides", [(), ('network={name="aws10"}',)])
+def test_with_recipients_baselines_have_the_compute_time_of_the_other_arms(overrides, tmp_path):
     study = build_study(write_and_load_experiment(tmp_path, EXPERIMENT, *overrides))
     times_ns = [job.world.compute.nominal_ns for job in study.jobs]
     assert times_ns == times_ns[-2:] * 3

@@ -63,14 +63,14 @@ def measure_round_s(folder, text, *overrides):
             [True],
         ),
         (DPSGD + 'network = { name = "star", tcp = false }', [False]),
-        (DPSGD + 'arm = [{ name = "a" }, { name = "b", network = "star" }]', [True, True]),
+        (DPSGD + 'arm = [{ name = "a" }, { name = "b", network = "star" }]', [False, True]),
         (
             DPSGD + 'network = "star"\narm = [{ name = "a", network.tcp = false }, { name = "b" }]',
             [False, True],
         ),
     ],
 )
-def test_all_arms_get_packets_if_one_has_a_bandwidth_or_packet_loss(text, expected, tmp_path):
+def test_an_arm_gets_packets_if_it_has_a_bandwidth_or_packet_loss(text, expected, tmp_path):
     assert [job.world.network.settings.tcp for job in load(tmp_path, text)] == expected
 
 

@@ -203,7 +203,7 @@ def test_long_rounds_are_trained_in_segments(tmp_path: Path, monkeypatch: pytest
         return train(learner, steps, *others)
 
     monkeypatch.setattr(QuadraticLearner, "train", training)
-    run(make_network_arm("adpsgd", rounds=2, train={"local_steps": 400}), tmp_path)
+    run(make_network_arm("adpsgd", {"exchanges": 1}, rounds=2, train={"local_steps": 400}), tmp_path)
     found = set(lengths) - {1}  # ignore the warm-up step
     assert found == {50, 400}, "an active node trains without interruption"
     assert lengths.count(400) == 4
@@ -229,17 +229,14 @@ def test_seed_selects_half_of_the_nodes_as_passive() -> None:
     seen = set()
     for seed in range(20):
         node: Any = SimpleNamespace(n=10, shared_rng=Seeds(seed).rng)
-        passive = AdPsgd(local_steps=1).passive(node)
+        passive = AdPsgd(local_steps=1, exchanges=1).passive(node)
         assert len({*passive}) == 5
         seen.add(tuple(passive))
-        assert AdPsgd(local_steps=1, roles="parity").passive(node).tolist() == [0, 2, 4, 6, 8]
+        assert AdPsgd(local_steps=1, exchanges=1, roles="parity").passive(node).tolist() == [0, 2, 4, 6, 8]
     assert len(seen) > 15
 
 
-def test_numbers_of_nodes_that_cannot_be_paired_are_refused() -> None:
-    AdPsgd(local_steps=1).check(6)
-    with pytest.raises(ConfigError, match=r"nodes = 7: adpsgd .*nodes = 8"):
-        AdPsgd(local_steps=1).check(7)
+def test_swarm_refuses_two_nodes() -> None:
     with pytest.raises(ConfigError, match=r"nodes = 2: swarm .*nodes = 3"):
         SwarmSgd(local_steps=1).check(2)
 

@@ -25,7 +25,7 @@ def test_a_node_may_leave_for_good_if_the_job_has_a_time_limit(algorithm: str, t
     )
     assert never.column("round", "time_s")[0] == [1.0, 2.0]
     assert (never.models == late.models).all()
-    with pytest.raises(ConfigError, match=r"until_s.*set this key or run\.time_limit_s"):
+    with pytest.raises(ConfigError, match=r"until_s.*set this key.* run\.time_limit_s"):
         compose_job(make_algorithm_arm(algorithm, timeline=[away]), 1)
 
 
@@ -70,8 +70,8 @@ def test_a_round_that_ends_after_the_limit_changes_neither_results_nor_models(tm
     assert (later.models[0] == at_10.models[0]).all()
     assert (later.models == at_11.models).all()
     assert later.column("evaluation", "test_loss")[0][-1] == at_10.column("evaluation", "test_loss")[0][-1]
-    # Each round sends 16 values of 4 bytes to 6 recipients.
-    assert later.column("end", "total_bytes") == [[384], *[[11 * 384]] * 7]
+    # Each round sends 16 values of 4 bytes to 3 recipients.
+    assert later.column("end", "total_bytes") == [[192], *[[11 * 192]] * 7]
 
 
 def test_exchanges_in_an_unfinished_round_count_until_the_limit(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ network = "star"
 data = { name = "quadratic", validation = 0.2 }
 train = { lr = 0.1, batch = 2, local_steps = 1 }
 run = { max_rounds = 4, test_after = 2 }
-compute.time_per_round = "match_comm"
+compute = { time_per_round = "match_comm", recipients = 2 }
 [[arm]]
 name = "D-PSGD"
 algorithm = "dpsgd"

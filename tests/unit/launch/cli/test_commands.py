@@ -216,7 +216,7 @@ class TestPlan:
         )
         assert dict(zip(header[:9], dpsgd[:9], strict=True)) == {
             **{"arm": "D-PSGD", "algorithm": "dpsgd", "topology": "ring", "n": "6"},
-            **{"ends after": "5 rounds", "compute": "1 s", "K": "1", "d": str(d), "messages": "2"},
+            **{"ends after": "5 rounds", "compute": "1 s", "K": "1", "d": str(d), "models": "2"},
         }
         assert any(line.startswith("peak memory of a job") for line in lines)
         assert next(line for line in lines if line.startswith("6 jobs")) == (

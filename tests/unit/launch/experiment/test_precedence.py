@@ -14,6 +14,7 @@ from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.experiment.tables import merge_tables
 from decentral.results.reading.scenarios import group_arms, read_swept_values
 from decentral.toml_text import format_entries, format_toml
+from tests.support.harness import expand_with_graphs
 from tests.support.random_experiments import VALUES
 
 BASE = """
@@ -174,10 +175,10 @@ def test_a_file_that_leaves_nothing_to_tune_is_still_valid():
         ("winners/digits", "train.full_epochs = 1", "train.full_epochs"),
         ("default_tuned", "topology.degree = 4", "topology.degree"),
         ("quickstart", 'algorithm = "dpsgd"', "algorithm.name"),
-        ("quickstart", "topology.dynamic = false", "topology.dynamic"),
-        ("quickstart", 'topology = "ring"', "topology.name"),
-        ("quickstart", 'sweep.topology = ["ring", "complete"]', "sweep.topology"),
-        ("quickstart", "sweep.algorithm.recipients = [1, 2]", "sweep.algorithm.recipients"),
+        ("churn", "topology.dynamic = false", "topology.dynamic"),
+        ("churn", 'topology = "ring"', "topology.name"),
+        ("churn", 'sweep.topology = ["ring", "complete"]', "sweep.topology"),
+        ("churn", "sweep.algorithm.recipients = [1, 2]", "sweep.algorithm.recipients"),
     ],
 )
 def test_a_setting_that_an_inherited_arm_hides_is_refused(like, line, key):
@@ -188,11 +189,12 @@ def test_a_setting_that_an_inherited_arm_hides_is_refused(like, line, key):
 
 def test_an_inherited_arm_that_leaves_no_row_of_a_joint_grid_is_refused():
     with pytest.raises(ConfigError, match=r'arm "DivShare": algorithm\.recipients = 4: no row'):
-        load('like = "quickstart"\nsweep."train.lr, algorithm.recipients" = [[0.1, 1], [0.2, 2]]')
+        load('like = "divshare/queue_digits"\nsweep."train.lr, algorithm.recipients" = [[0.1, 1], [0.2, 2]]')
 
 
 def test_an_inherited_arm_without_a_graph_does_not_hide_the_degree():
-    arms = load('like = "quickstart"\ntopology.degree = 6').arms
+    draft = read_experiment(Path("e.toml"), source='like = "quickstart"\ntopology.degree = 6')
+    arms = expand_with_graphs(draft).arms
     assert [arm.topology and arm.topology.settings["degree"] for arm in arms] == [None, None, 6, 6, 6, 6]
 
 

@@ -1,4 +1,4 @@
-"""The default evaluation interval with a target, and the nodes that count with an availability trace."""
+"""The default evaluation interval, and the nodes that count by default."""
 
 from __future__ import annotations
 
@@ -52,10 +52,15 @@ def write_experiment(folder, lines):
         (TARGET + "run.max_rounds = 60\n[sweep]\n'compute.time_per_round' = [1.0, 2.0]", 3),
         (TARGET + "run = { max_rounds = 60, test_after = 10 }", 10),
         (TARGET + "run = { max_rounds = 60, test_every_s = 7 }", 7),
-        ("run.max_rounds = 60", 10),
+        ("run.max_rounds = 60", 3),  # A node trains on 192 samples between evaluations of 359 samples.
+        ("run.max_rounds = 20\nsweep.train.batch = [1]\ncompute.time_per_round = 1.0", 10),
+        (
+            "run.max_rounds = 20\nsweep.train.batch = [1]\ncompute.time_per_round = 1.0\nevaluate.samples = 80",
+            1,
+        ),
     ],
 )
-def test_a_job_with_a_target_is_evaluated_about_twenty_times(tmp_path, lines, interval_s):
+def test_a_job_is_evaluated_about_twenty_times_with_a_target_or_if_that_is_cheap(tmp_path, lines, interval_s):
     jobs = load_study_file(write_experiment(tmp_path, lines)).jobs
     assert {job.arm.run.test_every_s for job in jobs} == {interval_s}
     assert {job.arm.run.test_after for job in jobs} == {10}  # The rule for nodes that do not average uses it.
@@ -68,9 +73,11 @@ def test_a_job_with_a_target_is_evaluated_about_twenty_times(tmp_path, lines, in
         (TRACE + 'evaluate.nodes = "present"', "present"),
         ('timeline = [{ path = "links.csv" }]', None),
         ("timeline = [{ nodes = [1], until_s = 5, away = true }]", None),
+        ("timeline = [{ nodes = [0, 1, 2], until_s = 5, away = true }]", None),
+        ("timeline = [{ nodes = [0, 1, 2, 3], until_s = 5, away = true }]", "all"),
     ],
 )
-def test_only_an_availability_trace_makes_all_nodes_count(tmp_path, lines, nodes):
+def test_all_nodes_count_with_an_availability_trace_or_if_few_start(tmp_path, lines, nodes):
     (job,) = load_study_file(write_experiment(tmp_path, f"run.time_limit_s = 60\n{lines}")).jobs
     assert job.arm.evaluate.nodes == nodes
 

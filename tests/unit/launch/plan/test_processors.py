@@ -49,11 +49,11 @@ def list_round_times_s(study: Study) -> list[float]:
 @pytest.mark.parametrize(
     ("change", "times_s"),
     [
-        ("train.local_steps = 16", [1, 0.125]),
+        ("train.local_steps = 16", [8, 1]),
         ("train.batch = 2", [0.25, 1]),
         ("train = { batch = 4, local_steps = 4 }", [1, 1]),
-        ("train.local_steps = [1, 1, 1, 1, 7, 7, 7, 7]", [1, 0.5]),
-        ("train.local_steps = 3", [1, 0.666_666_666]),
+        ("train.local_steps = [1, 1, 1, 1, 7, 7, 7, 7]", [2, 1]),
+        ("train.local_steps = 3", [1.5, 1]),
     ],
 )
 def test_all_arms_share_one_time_per_sample(load, change, times_s):
@@ -66,17 +66,17 @@ def test_all_arms_share_one_time_per_sample(load, change, times_s):
 def test_epochs_count_with_the_samples_of_a_node(load):
     """A node has 64 samples, so two epochs are eight times as many as two batches of 8."""
     study = load("", RING + "train.full_epochs = 2", RING)
-    assert list_round_times_s(study) == [1, 0.125]
-    assert list_round_times_s(load("", *(f"{RING}train.full_epochs = {k}" for k in (1, 4)))) == [0.25, 1]
+    assert list_round_times_s(study) == [8, 1]
+    assert list_round_times_s(load("", *(f"{RING}train.full_epochs = {k}" for k in (1, 4)))) == [4, 16]
 
 
 def test_a_part_of_a_sweep_keeps_the_times_of_the_whole_sweep(load):
     study = load(RING + 'sweep."train.local_steps" = [1, 4, 32]')
-    assert list_round_times_s(study) == [1 / 32, 4 / 32, 1]
-    assert list_round_times_s(study.select_part(2, 3)) == [4 / 32]
+    assert list_round_times_s(study) == [0.5, 2, 16]
+    assert list_round_times_s(study.select_part(2, 3)) == [2]
     selected = study.select_arms([study.experiment.arms[0].name]).experiment
-    assert selected.resolved()["arms"][0]["compute"]["time_per_round"] == 1 / 32
-    assert list_round_times_s(build_study(selected)) == [1 / 32]
+    assert selected.resolved()["arms"][0]["compute"]["time_per_round"] == 0.5
+    assert list_round_times_s(build_study(selected)) == [0.5]
 
 
 def test_the_tuning_and_the_final_jobs_have_the_same_times(load):
@@ -88,13 +88,27 @@ def test_the_tuning_and_the_final_jobs_have_the_same_times(load):
 def test_centralized_training_neither_sets_nor_needs_a_compute_time(load):
     central = 'algorithm = "centralized"\n'
     study = load("", central + "train.local_steps = 64", RING, RING + "train.local_steps = 4")
-    assert list_round_times_s(study) == [1, 0.5, 1]
+    assert list_round_times_s(study) == [32, 1, 2]
     assert list_round_times_s(load("", central, RING + "compute.time_per_step = 0.25")) == [1, 0.5]
 
 
-def test_the_upper_bound_is_no_slower_than_a_node(load):
-    study = load("", 'algorithm = "centralized"', RING, RING + "train.local_steps = 10")
-    assert list_round_times_s(study) == [0.2, 0.2, 1]
+@pytest.mark.parametrize(
+    ("top", "overrides", "times_s"),
+    [
+        ("", ("train.local_steps=4",), [1, 1]),
+        ("", ("arm.A.train.local_steps=4",), [2, 1]),
+        ("compute.time_per_sample = 0.25", ("arm.A.train.batch=2",), [1, 4]),
+    ],
+)
+def test_only_an_option_for_all_arms_changes_the_amount_that_takes_one_second(load, top, overrides, times_s):
+    assert list_round_times_s(load(top, RING, RING, overrides=overrides)) == times_s
+
+
+def test_without_a_top_level_amount_jobs_that_train_equally_much_take_one_second(tmp_path):
+    file = tmp_path / "open.toml"
+    top = BASE.replace(", batch = 8, local_steps = 2", "") + RING
+    file.write_text(top + 'sweep."train.batch, train.local_steps" = [[2, 8], [8, 2]]')
+    assert list_round_times_s(load_study_file(file)) == [1, 1]
 
 
 def test_a_written_time_stays(load):
@@ -104,7 +118,9 @@ def test_a_written_time_stays(load):
 
 @pytest.mark.parametrize("line", ["time_per_step = 0.1", "time_per_round = 1.0"])
 def test_a_compute_time_in_only_some_arms_is_refused(load, line):
-    with pytest.raises(ConfigError, match=f'compute.{line}: arm "B" has this .* arm "A" has none.*top level'):
+    with pytest.raises(
+        ConfigError, match=f'compute.{line}: arm "B" has this .* arm "A" has none.*remove this key'
+    ):
         load("", RING, f"{RING}compute.{line}")
 
 
@@ -112,7 +128,7 @@ def test_match_comm_must_not_give_different_processors(load):
     """A node sends two models per round on the ring, and three with ``swift_push``."""
     with pytest.raises(ConfigError, match=r'"A" would be 1\.5 times as fast as .* "B".*compute\.recipients'):
         load(MATCHED, RING, PUSH)
-    with pytest.raises(ConfigError, match=r'"B" would be 4 times as fast .*compute\.time_per_step'):
+    with pytest.raises(ConfigError, match=r'"B" would be 4 times as fast .*compute\.time_per_sample'):
         load(MATCHED, RING, RING + "train.local_steps = 8")
     assert len({*list_round_times_s(load(MATCHED + "compute.recipients = 6", RING, PUSH))}) == 1
 

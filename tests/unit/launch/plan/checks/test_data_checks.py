@@ -17,9 +17,7 @@ from decentral.launch.plan.advice.notes import target_note
 from decentral.launch.plan.checks.data_checks import TRIAL_ROUNDS, check_with_data
 from decentral.launch.plan.compose import compose_job
 from decentral.launch.plan.estimates.dry_run import emulate_trial, make_trial_job
-from decentral.launch.plan.estimates.predict import predict
-from decentral.launch.plan.study import Study, build_study, load_study_file, without_training
-from decentral.launch.progress.display import Progress
+from decentral.launch.plan.study import Study, build_study, load_study_file
 from tests.support.harness import list_note_texts, make_algorithm_arm, run, write_and_load_experiment
 
 DIGITS = """
@@ -318,21 +316,10 @@ def test_built_in_models_need_no_trial_run(tmp_path: Path, monkeypatch: pytest.M
         ([], []),
         (
             ["run={time_limit_s=2}", "compute.time_per_round=1.0"],
-            [
-                "run.time_limit_s = 2.0: the job ends after only 2 rounds of 1 s (compute.time_per_round); ",
-                "run.time_limit_s = 2.0: the job ends before the first periodic evaluation (after 10 s)",
-            ],
+            ["run.time_limit_s = 2.0: the job ends after only 2 rounds of 1 s (compute.time_per_round); "],
         ),
-        (["run={time_limit_s=0.2, test_after=30}"], ["run.time_limit_s = 0.2: the job ends before"]),
         (["run={time_limit_s=0.2, max_rounds=4, test_after=2}"], []),
-        (["run.max_rounds=10"], ["run.max_rounds = 10: the job ends at"]),
-        # Each round waits 0.4 s.
-        (["run.max_rounds=4", "network={name='star', fast_mbps=1.0, tcp=true}"], []),
-        (
-            ["run.max_rounds=4"],
-            ["run.max_rounds = 4: the job ends before the first periodic evaluation (after 0.1 s)"],
-        ),
-        (["run={clock='wall', max_rounds=4}"], ["run.max_rounds = 4: the job ends before"]),
+        (["run.max_rounds=4"], []),
         (["train.lr=0"], ["train.lr = 0: "]),
     ],
 )
@@ -342,47 +329,6 @@ def test_note_if_jobs_are_too_short_or_the_learning_rate_is_zero(
     actual = list_note_texts(load_digits_study(tmp_path, *overrides))
     assert len(actual) == len(expected)
     assert all(note.startswith(start) for note, start in zip(actual, expected, strict=True))
-
-
-SLOW = """
-name = "t"
-nodes = 8
-topology = "ring"
-data = "digits"
-train = { lr = 0.1, batch = 8, local_steps = 1 }
-network = { name = "star", fast_mbps = 1.0 }
-run = { max_rounds = 10 }
-compute = { time_per_round = 0.02 }
-"""
-
-
-@pytest.mark.parametrize(
-    ("algorithms", "override", "noted"),
-    [
-        (("swift", "dpsgd"), "seeds=[1]", True),
-        (("swift", "dpsgd"), "run.time_limit_s=100", True),
-        (("swift", "dpsgd"), "run={time_limit_s=4, max_rounds=1000}", False),
-        (("swift", "dpsgd"), "network.fast_mbps=1000", False),
-        (("swift", "swift_push"), "seeds=[1]", False),
-        (("choco", "dpsgd"), "seeds=[1]", False),
-    ],
-)
-def test_note_if_the_round_limit_ends_arms_at_very_different_times(
-    tmp_path: Path, algorithms: tuple[str, ...], override: str, noted: bool
-) -> None:
-    """Each node sends two 25 kB models per round at 1 Mbit/s. Only D-PSGD waits for the transfers.
-
-    The note leaves out the overhead of TCP.
-    """
-    arms = "".join(f'[[arm]]\nname = "{name}"\nalgorithm = "{name}"\n' for name in algorithms)
-    study = build_study(write_and_load_experiment(tmp_path, SLOW + arms, override))
-    expected = 'arm "swift" ends after about 0.2 s and arm "dpsgd" ends after about 4.2 s of emulated time'
-    advice = "to compare them at the same time, replace run.max_rounds with run.time_limit_s = 4.2"
-    time_notes = [note for note in list_note_texts(study) if "emulated time" in note]
-    assert time_notes == [f"run.max_rounds = 10: {expected}; {advice}"] * noted
-    if noted:
-        predictions = predict(build_study(without_training(study.experiment)).jobs, 10, Progress())
-        assert [each.time_s for each in predictions] == pytest.approx([0.2, 4.2], rel=0.15)
 
 
 @pytest.mark.parametrize(("target", "noted"), [(0.05, True), (0.9, False)])

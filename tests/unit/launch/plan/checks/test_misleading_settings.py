@@ -57,26 +57,32 @@ class OwnDivShare(DivShare):
 
 
 @pytest.mark.parametrize(
-    "lines",
+    ("lines", "count"),
     [
-        'algorithm = "mosaic"\ntopology = "ring"',
-        'algorithm = "mosaic"\ntopology = "ring"\nfragments.map = "global"',
-        'algorithm = { name = "divshare", recipients = 2 }',
-        'algorithm = "shatter"\ntopology = { name = "vn_regular", degree = 2 }',
-        f'algorithm = "{__name__}:OwnDivShare"',
+        ('algorithm = "mosaic"', 16),
+        ('algorithm = "shatter"', 16),
+        ('algorithm = "divshare"', 10),
+        (f'algorithm = "{__name__}:OwnDivShare"', 10),
+        ('algorithm = "epidemic"', 1),
+        ('algorithm = "mosaic"\nfragments.count = 1', 1),
+        ('algorithm = "mosaic"\nfragments.map = "per_layer"', 2),
     ],
 )
-def test_a_fragmenting_algorithm_needs_the_number_of_fragments(lines):
-    problem = find_problem(QUADRATIC + lines)
-    assert problem.startswith("fragments.count = (not set)")
-    assert "16 for Mosaic and Shatter and 10 for DivShare" in problem
-    for override, counts in {"fragments.count=1": [1], 'sweep."fragments.count"=[2, 4]': [2, 4]}.items():
-        assert [job.arm.fragments.count for job in load(QUADRATIC + lines, override).jobs] == counts
+def test_a_fragmenting_algorithm_has_fragments_by_default(lines, count):
+    (job,) = load('data = { name = "quadratic", d = 40 }\n' + lines).jobs
+    assert job.arm.fragments.count == job.world.fragmenter.count == count
 
 
-def test_only_the_swept_algorithm_with_fragments_is_refused():
-    lines = QUADRATIC + 'topology = "ring"\nsweep.algorithm = ["epidemic", "mosaic"]'
-    assert 'algorithm "mosaic" needs the number of fragments' in find_problem(lines)
+@pytest.mark.parametrize(("fragment_map", "count"), [("per_tensor", 3), ("global", 6), ("contiguous", 6)])
+def test_a_tiny_model_gets_as_many_fragments_as_its_map_can_fill(fragment_map, count):
+    """The model has two tensors with three parameters each."""
+    lines = f'data = {{ name = "quadratic", d = 6 }}\nalgorithm = "mosaic"\nfragments.map = "{fragment_map}"'
+    assert load(lines).jobs[0].arm.fragments.count == count
+
+
+def test_each_swept_algorithm_gets_its_own_number_of_fragments():
+    jobs = load('data = "digits"\nsweep.algorithm = ["epidemic", "mosaic", "divshare"]').jobs
+    assert [job.arm.fragments.count for job in jobs] == [1, 16, 10]
 
 
 # Robust aggregation

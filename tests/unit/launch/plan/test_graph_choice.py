@@ -8,11 +8,11 @@ import pytest
 
 from decentral.errors import ConfigError
 from decentral.launch.experiment.document import read_experiment
-from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.advice.fairness import describe_unequal_jobs
 from decentral.launch.plan.study import build_study
 from decentral.nodes.gossip import ALGORITHM as GOSSIP
 from tests.support.gradient_algorithms import MODULE, Pattern
+from tests.support.harness import expand_with_graphs
 
 TOP = """
 name = "graphs"
@@ -41,14 +41,14 @@ def format_arm(algorithm):
 
 
 def load(text, *overrides):
-    return expand_draft(read_experiment(Path("e.toml"), overrides, source=text))
+    return expand_with_graphs(read_experiment(Path("e.toml"), overrides, source=text))
 
 
 def list_graphs(text, *overrides):
     return [arm.topology and arm.topology.name for arm in load(text, *overrides).arms]
 
 
-@pytest.mark.parametrize("top", [TOP + DPSGD, 'like = "quickstart"\n'], ids=["needed", "inherited"])
+@pytest.mark.parametrize("top", [TOP + DPSGD, 'like = "churn"\n'], ids=["needed", "inherited"])
 @pytest.mark.parametrize("algorithm", ["divshare", "adpsgd", "swarm", "gossip", f"{__name__}:OptionalGraph"])
 def test_an_optional_graph_must_be_stated_in_the_arm(top, algorithm):
     text = top + format_arm(algorithm)
@@ -90,6 +90,30 @@ def test_a_swept_arm_is_refused_once():
 )
 def test_the_most_specific_graph_wins(text, overrides, graphs):
     assert list_graphs(TOP + text, *overrides) == graphs
+
+
+PLAIN = TOP.replace('topology = "ring"\n', "").replace("nodes = 4", "nodes = 9")
+
+
+@pytest.mark.parametrize(
+    ("lines", "graph", "degree"),
+    [
+        ('algorithm = "swift"', "regular", 4),
+        ('algorithm = "shatter"', "vn_regular", 4),
+        ('algorithm = { name = "teleportation", active = 4 }', "regular", 2),
+        ('algorithm = "epidemic"\ntopology = "epidemic"', "epidemic", 4),
+        ('algorithm = "epidemic"\ntopology.degree = 2', "regular", 2),
+    ],
+)
+def test_the_default_graph_and_degree(lines, graph, degree):
+    (job,) = build_study(load(PLAIN + lines)).jobs
+    assert (job.arm.topology.name, job.arm.topology.settings["degree"]) == (graph, degree)
+
+
+def test_keys_without_a_name_affect_only_algorithms_that_need_a_graph():
+    assert list_graphs(PLAIN + "topology.degree = 2\n" + DPSGD + format_arm("divshare")) == ["regular", None]
+    with pytest.raises(ConfigError, match="no algorithm needs a graph"):
+        load(PLAIN + "topology.degree = 2\n" + format_arm("divshare"))
 
 
 def test_a_stored_run_that_ignored_its_graph_keeps_its_jobs_and_its_warning():
