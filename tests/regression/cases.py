@@ -68,6 +68,8 @@ COMMON = {
 
 _FRAGMENTS = {"fragments.count": 4}
 _ALGORITHM_OPTIONS: dict[str, dict[str, Any]] = {
+    "adpsgd": {"exchanges": 1},
+    "swarm": {"steps_dist": "fixed"},
     "divshare": {"recipients": 2},
     "epidemic_timeout": {"timeout_s": 0.005},
     "gossip": {"period_s": 0.01},

@@ -53,6 +53,16 @@ def test_an_old_arm_gets_the_value_that_it_had(tables, key, expected):
     assert value == expected
 
 
+@pytest.mark.parametrize(
+    ("fast_mbps", "stored", "expected"), [(60, None, 0.5), (2, None, 0.2), (2, 0.0, 0.0)]
+)
+def test_stragglers_keep_the_spread_that_they_had(fast_mbps, stored, expected):
+    links = {"fast_mbps": fast_mbps, "stragglers": 2, "straggler_factor": 5.0, "sd_mbps": stored}
+    arm = {"network": component("star", **links)}
+    upgrade_settings({"rules": 6, "arms": [arm]})
+    assert arm["network"]["settings"]["sd_mbps"] == expected
+
+
 NEWEST = {"rules": "0.5.0", "legacy_sending": False, "legacy_models": False}
 READ_AS_TODAY = {"data": component("digits") | {"legacy_inputs": False}}
 OWN = {"algorithm": component("my:Own")}

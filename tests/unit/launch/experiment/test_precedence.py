@@ -175,7 +175,7 @@ def test_a_file_that_leaves_nothing_to_tune_is_still_valid():
         ("winners/digits", "train.full_epochs = 1", "train.full_epochs"),
         ("default_tuned", "topology.degree = 4", "topology.degree"),
         ("quickstart", 'algorithm = "dpsgd"', "algorithm.name"),
-        ("churn", "topology.dynamic = false", "topology.dynamic"),
+        ("five_algorithms_queues", "topology.dynamic = false", "topology.dynamic"),
         ("churn", 'topology = "ring"', "topology.name"),
         ("churn", 'sweep.topology = ["ring", "complete"]', "sweep.topology"),
         ("churn", "sweep.algorithm.recipients = [1, 2]", "sweep.algorithm.recipients"),

@@ -21,6 +21,7 @@ data = "digits"
 train = { lr = 0.1, batch = 8, local_steps = 8 }
 """
 TARGET = "target = 0.8\n"
+SMALL_BATCH = "run.max_rounds = 20\ncompute.time_per_round = 1.0\narm = [{ train.batch = 1 }]"
 PHONES = {
     str(node): {"active": [0 if node < 2 else 30], "inactive": [100], "finish_time": 100} for node in range(8)
 }
@@ -53,11 +54,8 @@ def write_experiment(folder, lines):
         (TARGET + "run = { max_rounds = 60, test_after = 10 }", 10),
         (TARGET + "run = { max_rounds = 60, test_every_s = 7 }", 7),
         ("run.max_rounds = 60", 3),  # A node trains on 192 samples between evaluations of 359 samples.
-        ("run.max_rounds = 20\nsweep.train.batch = [1]\ncompute.time_per_round = 1.0", 10),
-        (
-            "run.max_rounds = 20\nsweep.train.batch = [1]\ncompute.time_per_round = 1.0\nevaluate.samples = 80",
-            1,
-        ),
+        (SMALL_BATCH, 10),
+        ("evaluate.samples = 80\n" + SMALL_BATCH, 1),
     ],
 )
 def test_a_job_is_evaluated_about_twenty_times_with_a_target_or_if_that_is_cheap(tmp_path, lines, interval_s):
