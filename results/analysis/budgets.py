@@ -43,7 +43,7 @@ def _group_jobs(run: Run) -> list[list[Job]]:
     """Return the ranked jobs of each scenario and seed that has several."""
     groups: dict[tuple[int, int], list[Job]] = {}
     for scenario, (_, arms) in enumerate(group_arms(run.resolved, run.arms)):
-        ranked = set(arms) - set(run.upper_bounds)
+        ranked = set(arms) - set(run.references)
         for job in run.jobs:
             if job.arm in ranked:
                 groups.setdefault((scenario, job.seed), []).append(job)

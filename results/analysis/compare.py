@@ -237,7 +237,7 @@ def compare_arms(run: Run) -> pd.DataFrame:
     times = seeds[[*JOB, "below_target_s", "time_to_target"]].set_axis([*JOB, "below_s", "time_s"], axis=1)
     times["time_s"] = times["time_s"].mask(times["arm"].isin(target_times.list_cut_off_arms(run)))
     reached = target_times.summarize_time_to_target(
-        times.loc[seeds["target"].notna() & (seeds["basis"] != NO_EVALUATION)], run.upper_bounds
+        times.loc[seeds["target"].notna() & (seeds["basis"] != NO_EVALUATION)], run.references
     )
     reached = reached.rename(
         columns=_TARGET_COLUMN_NAMES
@@ -267,7 +267,7 @@ def _estimate_target_costs(run: Run) -> pd.DataFrame:
 
 def find_baselines(run: Run, target: float) -> dict[str, str]:
     """Map each ranked arm to the fastest arm of its scenario, unless there is none or more than one."""
-    times = target_times.collect_bounds(drop_upper_bounds(run, target_times.time_to_target(run, target)))
+    times = target_times.collect_bounds(drop_references(run, target_times.time_to_target(run, target)))
     leaders: dict[str, set[str | None]] = {}
     for _, arms in group_arms(run.resolved, list(times)):
         leader = statistics.find_leader({arm: times[arm] for arm in arms})
@@ -280,7 +280,7 @@ def find_baselines(run: Run, target: float) -> dict[str, str]:
 
 def find_fastest_arm(run: Run, target: float) -> str | None:
     """Return the ranked arm with the shortest mean time to ``target``. Its lead need not be significant."""
-    times = drop_upper_bounds(run, target_times.time_to_target(run, target))
+    times = drop_references(run, target_times.time_to_target(run, target))
     return statistics.find_leader(target_times.collect_bounds(times))
 
 
@@ -342,9 +342,9 @@ def is_comparable(table: pd.DataFrame) -> bool:
     return bool((table["basis"] == FINAL).all() or table["round"].nunique() == 1)
 
 
-def drop_upper_bounds(run: Run, table: pd.DataFrame) -> pd.DataFrame:
+def drop_references(run: Run, table: pd.DataFrame) -> pd.DataFrame:
     """Return ``table`` without the rows of centralized training, which does not compete with other arms."""
-    return table[~table["arm"].isin(run.upper_bounds)]
+    return table[~table["arm"].isin(run.references)]
 
 
 def rank_arms(run: Run, table: pd.DataFrame) -> pd.DataFrame:

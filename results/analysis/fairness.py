@@ -114,7 +114,7 @@ def describe_unequal_conditions(run: Run) -> list[str]:
 
 def _find_run_differences(run: Run) -> list[Difference]:
     """Compare one job of each arm, if possible of the lowest seed with which the most arms have started."""
-    ranked = run.settings.keys() - set(run.upper_bounds)
+    ranked = run.settings.keys() - set(run.references)
     started = [job for job in run.jobs if job.found and job.arm in ranked]
     counts = Counter(job.seed for job in started)
     seed = max(sorted(counts), key=counts.__getitem__, default=None)

@@ -82,7 +82,7 @@ def select_trials(run: Run, cell: Mapping[str, Any]) -> list[Trial]:
     return [
         trial
         for trial in list_trials(run)
-        if trial.name not in run.upper_bounds
+        if trial.name not in run.references
         and all(covers(trial.values[entry], value) for entry, value in cell.items())
     ]
 

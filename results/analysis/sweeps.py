@@ -277,7 +277,7 @@ def find_significant_winner(run: Run, candidates: Sequence[Trial]) -> Trial | No
     """Return the one sweep result in ``candidates`` that is significantly better than its rivals.
 
     Return None if no candidate wins with statistical significance. If jobs were stopped at the target, the
-    candidates are compared by their time to the target. Upper bounds are ignored.
+    candidates are compared by their time to the target. Centralized training is ignored.
     """
     winners = find_winners(run, [trial.name for trial in candidates])
     name = winners.get("time_to_target" if run.stopped_jobs else "node_avg")

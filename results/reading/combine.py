@@ -49,7 +49,7 @@ def combine_runs(folders: Sequence[Path]) -> Run:
     for problem in run.problems:
         if problem.where == "nodes/*.jsonl":  # The metrics differ.
             raise ConfigError(f"{problem.what}; {_ADVICE}")
-    if listed := _list_values({name: text for name, text in seeds.items() if name not in run.upper_bounds}):
+    if listed := _list_values({name: text for name, text in seeds.items() if name not in run.references}):
         warnings.append(f"The seeds differ ({listed}). Only shared seeds are paired, and no arm wins.")
     warnings += _describe_unequal_runs(sources, arms)
     return replace(run, sources=sources, warnings=tuple(dict.fromkeys(warnings)))

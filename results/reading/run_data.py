@@ -382,7 +382,7 @@ class Run:
         return tuple(dict.fromkeys(job.arm for job in self.jobs if job.evaluates_server))
 
     @property
-    def upper_bounds(self) -> tuple[str, ...]:
+    def references(self) -> tuple[str, ...]:
         """The arms that are shown but not ranked: the centralized arms, unless there are no other arms."""
         arms = self.centralized_arms
         return () if arms == self.arms else arms

@@ -13,7 +13,7 @@ from decentral.errors import format_number, join_with_and
 from decentral.notes import Note
 from decentral.results.analysis.assumptions import describe_network_assumptions
 from decentral.results.analysis.budgets import describe_budgets
-from decentral.results.analysis.compare import compare_arms, drop_upper_bounds, find_fastest_arm
+from decentral.results.analysis.compare import compare_arms, drop_references, find_fastest_arm
 from decentral.results.analysis.fairness import list_warnings
 from decentral.results.analysis.local_evaluation import describe_local_evaluation
 from decentral.results.analysis.metrics import select_curve_rows
@@ -126,7 +126,7 @@ def build_headline(run: Run) -> str:
             f"The arms cannot be ranked, because it is unknown whether a higher {run.metric.title} is better."
         )
     target = find_target(run)
-    if target and (arms := [arm for arm in list_cut_off_arms(run) if arm not in run.upper_bounds]):
+    if target and (arms := [arm for arm in list_cut_off_arms(run) if arm not in run.references]):
         sentence = (
             f"The time to {_describe_goal(run, target.value)} is unknown for {_list_arms(arms)}, because "
             "run.stop_at_target ended jobs before they reached it."
@@ -137,14 +137,14 @@ def build_headline(run: Run) -> str:
         sentence = _describe_time_to_target(run, target)
     else:
         sentence = "No arm improved on its initial model."
-    if run.upper_bounds:
-        sentence += " Centralized training is an upper bound, so it is left out of this comparison."
+    if run.references:
+        sentence += " Centralized training is a reference, so it is left out of this comparison."
     return sentence if run.complete else f"So far: {sentence}"
 
 
 def explain_headline(run: Run) -> str:
     """Return the sentences that follow the headline: the test, the traffic, final results and budgets."""
-    is_unknown = set(list_cut_off_arms(run)) - set(run.upper_bounds)
+    is_unknown = set(list_cut_off_arms(run)) - set(run.references)
     if not is_trustworthy(run) or run.metric.higher_is_better is None or is_unknown or run.is_untrained:
         return ""
     if find_sweep_run(run) is run:
@@ -215,7 +215,7 @@ def _describe_harder_targets(run: Run) -> str:
         return ""
     sign = 1 if run.metric.higher_is_better else -1
     harder = {
-        level: {arm: bounds for arm, bounds in times.items() if arm not in run.upper_bounds}
+        level: {arm: bounds for arm, bounds in times.items() if arm not in run.references}
         for level, times in collect_level_times(run).items()
         if sign * level > sign * target.value
     }
@@ -266,7 +266,7 @@ def _compare_best_trials(run: Run) -> str:
     if len(groups) != 1 or not has_hyperparameters(run):
         return ""
     (trials,) = groups.values()
-    arms = {trial.arm for trial in trials if trial.name not in run.upper_bounds}
+    arms = {trial.arm for trial in trials if trial.name not in run.references}
     if len(arms) < 2 or _count_seeds(run) < MIN_SEEDS_FOR_CI or not find_best_trials(run, trials):
         return ""
     winner = find_significant_winner(run, trials)
@@ -282,7 +282,7 @@ def _describe_sweep_uncertainty(run: Run) -> str:
     undecided = []
     uncertain_arms = []
     for trials in group_by_scenario(run).values():
-        ranked = [trial for trial in trials if trial.name not in run.upper_bounds]
+        ranked = [trial for trial in trials if trial.name not in run.references]
         best_trials = find_best_trials(run, ranked)
         if len(best_trials) > 1 and find_significant_winner(run, ranked) is None:
             undecided.append(ranked)
@@ -358,7 +358,7 @@ def _describe_sweep(run: Run, place: str = "") -> str:
     if not any(find_best_trials(run, candidates) for candidates in groups.values()):
         outcome = "reached the target with" if run.stopped_jobs else "has a final result for"
         return f"No combination of values {outcome} all seeds."
-    counts = [sum(trial.name not in run.upper_bounds for trial in trials) for trials in groups.values()]
+    counts = [sum(trial.name not in run.references for trial in trials) for trials in groups.values()]
     if not has_hyperparameters(run) and max(counts) == 1:
         return f"One arm was run in {len(groups)} scenarios. The table shows its results."
     if not has_hyperparameters(run) and _count_seeds(run) < MIN_SEEDS_FOR_CI:
@@ -453,7 +453,7 @@ def _describe_winner(run: Run, trial: Trial | None) -> str:
 
 def _describe_time_to_target(run: Run, target: Target) -> str:
     """Return the headline that compares the arms by their time to ``target``."""
-    times = drop_upper_bounds(run, time_to_target(run, target.value))
+    times = drop_references(run, time_to_target(run, target.value))
     table = summarize_time_to_target(times).set_index("arm", drop=False)
     goal = _describe_goal(run, target.value)
     if (times["time_s"] == 0).any():
@@ -498,7 +498,7 @@ def _describe_fastest_arm(run: Run, target: Target, fastest: str) -> str:
     bounds = collect_bounds(times)
     reached = f"{fastest} reached {_describe_goal(run, target.value)}"
     duration = f"after {_format_cost(bounds, fastest, SECONDS)} s".replace("after up to", "within")
-    others = [arm for arm in bounds if arm not in (fastest, *run.upper_bounds) and len(bounds[arm])]
+    others = [arm for arm in bounds if arm not in (fastest, *run.references) and len(bounds[arm])]
     if not others:
         return f"{reached} {duration}."
     ends_s, times_s = np.concatenate([bounds[arm] for arm in others]).T

@@ -13,7 +13,7 @@ import pandas as pd
 from decentral.errors import ConfigError, format_problem, join_with_and, suggest_choice
 from decentral.results.analysis import metrics, quantities, sweeps, target_times
 from decentral.results.analysis.columns import COLUMNS, TARGET_COLUMNS
-from decentral.results.analysis.compare import FINAL, STOPPED, compare_arms, drop_upper_bounds, is_comparable
+from decentral.results.analysis.compare import FINAL, STOPPED, compare_arms, drop_references, is_comparable
 from decentral.results.analysis.fairness import list_warnings
 from decentral.results.analysis.local_evaluation import describe_local_evaluation
 from decentral.results.analysis.own_evaluation import describe_own_evaluation
@@ -69,7 +69,7 @@ def format_paper_table(
     shown = _select_columns(run, compared, columns, hides_values=entry is not None)
     _count_unknown_times(run, shown)
     entries, groups = _group_arms(run)
-    ranked = drop_upper_bounds(run, compared)
+    ranked = drop_references(run, compared)
     comparable = [is_comparable(ranked[ranked["arm"].isin(list(labels))]) for labels in groups]
     if entry is None:
         titles = [_rename_heading(run, heading) for heading, _ in shown.values()]
@@ -340,7 +340,7 @@ def _list_caveats(run: Run) -> list[str]:
         "Centralized training ignores the network, slow nodes, churn, adversaries and privacy noise.": bool(
             run.centralized_arms
         ),
-        "It is an upper bound, so it is neither ranked nor used to choose a target.": bool(run.upper_bounds),
+        "It is a reference, so it is neither ranked nor used to choose a target.": bool(run.references),
         trained: bool(trained),
         "A server's traffic is divided among the nodes.": (run.network.servers["sent_bytes"] > 0).any(),
         "A node counts from its first join until it leaves for good.": run.has_changing_members,

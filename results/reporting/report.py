@@ -30,7 +30,7 @@ from decentral.results.analysis.compare import (
     COSTS,
     build_summary,
     compare_pairs,
-    drop_upper_bounds,
+    drop_references,
     is_comparable,
     order_arms,
 )
@@ -298,7 +298,7 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         emulation=table_from_rows(headings, emulation_rows, len(headings)) if emulation_rows else None,
         best_is_marked=bool(find_winning_cells(run)),
         rivals=name_rivals(run),
-        comparable=is_comparable(drop_upper_bounds(run, compared)) or len(compared) < 2,
+        comparable=is_comparable(drop_references(run, compared)) or len(compared) < 2,
         time=quantities.time_term(run),
         intervals=bool((compared["n"] >= MIN_SEEDS_FOR_CI).any()),
         listed=bool(compared["n"].between(2, MIN_SEEDS_FOR_CI - 1).any()),

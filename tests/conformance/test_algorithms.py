@@ -162,7 +162,7 @@ def test_only_honest_nodes_are_evaluated_and_traffic_is_unchanged(name: str, tmp
         JobFolder(tmp_path / "usual")
     )
     config = make_algorithm_arm(name, adversaries=NOISE)
-    if name == "centralized":  # this upper bound ignores adversaries
+    if name == "centralized":  # this reference ignores adversaries
         assert run(config, tmp_path / "noise").models.tobytes() == baseline.models.tobytes()
         return
     disturbed, attacked = run(config, tmp_path / "noise"), compose_job(config, 1).world.adversaries

@@ -97,8 +97,8 @@ def test_centralized_arm_has_no_ratio_and_is_not_the_baseline(three_arms):
 
 def test_centralized_arms_are_ranked_if_there_are_no_others():
     network = make_network(headers={("a", 1): {"server": "centralized"}, ("b", 1): {"server": "aggregating"}})
-    assert make_run(make_job("a"), network=network).upper_bounds == ()
-    assert make_run(make_job("a"), make_job("b"), network=network).upper_bounds == ("a",)
+    assert make_run(make_job("a"), network=network).references == ()
+    assert make_run(make_job("a"), make_job("b"), network=network).references == ("a",)
 
 
 @pytest.mark.parametrize(
