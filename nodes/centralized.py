@@ -15,7 +15,7 @@ from decentral.node import Node
 class Centralized:
     """A baseline without decentralization: one model is trained on the samples of all nodes.
 
-    This is the upper bound for an algorithm, and ``alone`` is the lower bound. A round takes the nominal
+    It is a reference and is not ranked. A decentralized algorithm can beat it. A round takes the nominal
     compute time, and uses as many samples as a round of all nodes together. The baseline has no traffic. It
     ignores the network, slow nodes, churn, adversaries, ``mix`` and ``[privacy]``.
 
