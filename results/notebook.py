@@ -27,7 +27,7 @@ from decentral.results.analysis.compare import (
     swept_values,
 )
 from decentral.results.analysis.counted_nodes import mark_counted_rows
-from decentral.results.analysis.fairness import list_warnings
+from decentral.results.analysis.fairness import list_reasons, list_warnings
 from decentral.results.analysis.local_evaluation import describe_local_evaluation
 from decentral.results.analysis.own_evaluation import describe_own_evaluation
 from decentral.results.analysis.quantities import time_label
@@ -102,7 +102,7 @@ class Results:
             describe_server_model,
         )
         notes = [describe(self.logs) for describe in describers]
-        return " ".join([*filter(None, notes), *list_warnings(self.logs)])
+        return " ".join([*list_reasons(self.logs), *filter(None, notes), *list_warnings(self.logs)])
 
     def _terminal_table(self) -> pd.DataFrame:
         """Return the table that ``decentral run`` prints, as a data frame."""

@@ -1,19 +1,78 @@
-"""Say how the conditions differ between the arms that a run ranks together."""
+"""Say why an arm may not win, and what else may make the comparison of a run's arms unfair."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections.abc import Iterable
 from math import inf
 
-from decentral.errors import join_with_and
+from decentral.errors import format_number, join_with_and
 from decentral.files.old_settings import Change, list_changes
+from decentral.results.analysis.advantages import read_conditions
+from decentral.results.analysis.learning_gains import find_arms_without_learning
+from decentral.results.analysis.offline_waits import measure_offline_waits
+from decentral.results.analysis.quantities import format_metric_value
+from decentral.results.analysis.servers import describe_server_links
 from decentral.results.analysis.sweeps import find_sweep_run, find_tuning_run, list_grid_warnings
 from decentral.results.analysis.target_times import find_crossings, find_target
-from decentral.results.reading.arm_conditions import Conditions, Difference, find_differences
+from decentral.results.reading.arm_conditions import Conditions, explain_advantages, find_other_differences
 from decentral.results.reading.code_versions import describe_code_edits
 from decentral.results.reading.run_data import JOB, Run
 
 _MAX_NAMED_ARMS = 4
+_MAX_WAITING_FRACTION = 0.5
+
+
+def list_reasons(run: Run) -> list[str]:
+    """Return the part of the verdict that says why an arm may not win, or what has helped or held it back."""
+    differences = explain_advantages(_list_ranked_conditions(run), run.resolved)
+    reasons = [each.describe() for each in differences]
+    reasons += [describe_lack_of_learning(run), *describe_server_links(run), _describe_offline_waits(run)]
+    return list(filter(None, reasons))
+
+
+def _list_ranked_conditions(run: Run) -> list[Conditions]:
+    if run.is_untrained:
+        return []
+    references = run.references
+    return [conditions for arm, conditions in read_conditions(run).items() if arm not in references]
+
+
+def describe_lack_of_learning(run: Run) -> str:
+    """Return the sentences on the arms that have not noticeably improved their metric or loss, or ""."""
+    arms = find_arms_without_learning(run)
+    if not arms or not run.complete:
+        return ""
+    initial, final = (
+        format_metric_value(run, float(format_number(end))) for end in next(iter(arms.values()))
+    )
+    change = f"{run.metric.title} went from {initial} to {final}"
+    advice = "Try another train.lr or a longer run."
+    if len(arms) == len(run.arms):
+        return f"No arm learned much, so none wins: in the best arm, {change}. {advice}"
+    if len(arms) > 1:
+        change = f"in the best of them, {change}"
+    return f"{_name_arms(arms)} learned almost nothing, and therefore cannot win: {change}. {advice}"
+
+
+def _describe_offline_waits(run: Run) -> str:
+    """Return a sentence on the arms that spent over half of their time waiting for offline nodes, or ""."""
+    waits = {arm: part for arm, part in measure_offline_waits(run).items() if part > _MAX_WAITING_FRACTION}
+    if not waits:
+        return ""
+    low, high = (f"{100 * extreme(waits.values()):.0f}" for extreme in (min, max))
+    percent = low if low == high else f"{low} to {high}"
+    sentence = f"{_name_arms(waits)} spent {percent} % of the time waiting for offline nodes."
+    algorithms = [run.settings.get(arm, {}).get("algorithm", {}) for arm in waits]
+    if any(each.get("name") == "fedavg" and not each["settings"].get("deadline_s") for each in algorithms):
+        return f"{sentence} With algorithm.deadline_s, FedAvg continues without them."
+    return sentence
+
+
+def _name_arms(arms: Iterable[str]) -> str:
+    names = [f'"{arm}"' for arm in dict.fromkeys(arms)]
+    if len(names) > _MAX_NAMED_ARMS:
+        return f"{len(names)} arms, such as {min(names)},"
+    return join_with_and(names)
 
 
 def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
@@ -22,7 +81,7 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
     With ``for_paper``, the sentences give no advice to the user.
     """
     sweep_run = find_tuning_run(run) or find_sweep_run(run)
-    warnings = [*run.warnings, *describe_code_edits(run.manifest), *describe_unequal_conditions(run)]
+    warnings = [*run.warnings, *describe_code_edits(run.manifest), *_describe_other_differences(run)]
     warnings += _describe_receipts(run, for_paper=for_paper)
     warnings += _describe_mixed_time_limits(run, for_paper=for_paper)
     warnings += _describe_link_knowledge(run)
@@ -72,12 +131,9 @@ def _describe_mixed_time_limits(run: Run, *, for_paper: bool) -> list[str]:
 
 def _describe_link_knowledge(run: Run) -> list[str]:
     """Return a sentence if an algorithm has read its configured links."""
-    arms = dict.fromkeys(f'"{job.arm}"' for job in run.jobs if job.read_links)
-    if not arms:
+    if not any(job.read_links for job in run.jobs):
         return []
-    names = (
-        join_with_and([*arms]) if len(arms) <= _MAX_NAMED_ARMS else f"{len(arms)} arms, such as {min(arms)},"
-    )
+    names = _name_arms(job.arm for job in run.jobs if job.read_links)
     return [f"{names} used node.link to read the configured network. Real nodes lack this knowledge."]
 
 
@@ -100,28 +156,17 @@ def _describe_receipts(run: Run, *, for_paper: bool) -> list[str]:
     return [sentence if for_paper else f"{sentence} Start a new run to correct them."]
 
 
-def describe_unequal_conditions(run: Run) -> list[str]:
-    """Return a sentence for each difference in speed, links, graph, data or budget between ranked arms.
+def _describe_other_differences(run: Run) -> list[str]:
+    """Return a sentence for each difference between ranked arms that prevents no win.
 
-    The result also covers the run's tuning, because unequal conditions bias the choice of hyperparameters.
+    These include the advantages within the run's tuning, which bias the choice of hyperparameters.
     """
-    sentences = {each.subject: each.describe() for each in _find_run_differences(run)}
+    arms = _list_ranked_conditions(run)
+    sentences = {each.subject: each.describe() for each in find_other_differences(arms, run.resolved)}
     if (tuning := find_tuning_run(run)) is not None:
-        for each in _find_run_differences(tuning):
-            sentences.setdefault(each.subject, each.describe("The candidates of the tuning"))
+        stated = {each.subject for each in explain_advantages(arms, run.resolved)}
+        for each in explain_advantages(_list_ranked_conditions(tuning), tuning.resolved):
+            if each.subject not in stated:
+                sentence = each._replace(consequence="").describe("The candidates of the tuning")
+                sentences.setdefault(each.subject, sentence)
     return list(sentences.values())
-
-
-def _find_run_differences(run: Run) -> list[Difference]:
-    """Compare one job of each arm, if possible of the lowest seed with which the most arms have started."""
-    ranked = run.settings.keys() - set(run.references)
-    started = [job for job in run.jobs if job.found and job.arm in ranked]
-    counts = Counter(job.seed for job in started)
-    seed = max(sorted(counts), key=counts.__getitem__, default=None)
-    settings = run.settings
-    conditions: dict[str, Conditions] = {}
-    for job in started:
-        if job.seed == seed or job.arm not in conditions:
-            header = run.network.headers.get((job.arm, job.seed), {})
-            conditions[job.arm] = Conditions(settings[job.arm], header.get("compute_s", ()), job.rows)
-    return find_differences(list(conditions.values()), run.resolved)

@@ -13,6 +13,7 @@ import numpy as np
 
 from decentral.errors import join_with_and
 from decentral.results.analysis import statistics
+from decentral.results.analysis.advantages import may_beat
 from decentral.results.analysis.statistics import Floats
 from decentral.results.analysis.sweeps import (
     Trial,
@@ -43,7 +44,7 @@ class Standing(NamedTuple):
         variant: the name that the sweep gave to the arm with these values.
         ratio: its time to the target over that of the fastest arm, as a geometric mean over seeds.
         is_bound: whether ``ratio`` is a lower bound, because the arm missed the target with some seed.
-        is_unbeaten: whether the arm is not significantly slower than the fastest one.
+        is_unbeaten: whether the arm is not significantly slower than the fastest one, or had a disadvantage.
         is_rough: whether the evaluations of either arm are too far apart for a precise ratio.
     """
 
@@ -105,7 +106,22 @@ def collect_times(run: Run, cell: Mapping[str, Any]) -> tuple[dict[str, Floats],
 def rank_cell(run: Run, cell: Mapping[str, Any]) -> list[Standing] | str:
     """Return the standings of the arms in ``cell``, fastest first, or why they cannot be ranked."""
     found = collect_times(run, cell)
-    return found if isinstance(found, str) else rank_times(*found)
+    if isinstance(found, str):
+        return found
+    return _spare_disadvantaged_arms(run, rank_times(*found), found[1])
+
+
+def _spare_disadvantaged_arms(
+    run: Run, standings: list[Standing], methods: Mapping[str, str]
+) -> list[Standing]:
+    """Return ``standings`` in which an arm stays beaten only if every unbeaten arm may beat it."""
+    unbeaten = [each for each in standings if each.is_unbeaten]
+    for leader in unbeaten:  # The list grows during the loop.
+        for rival in standings:
+            variants = [name for name, arm in methods.items() if arm == rival.arm]
+            if rival not in unbeaten and not may_beat(run, leader.variant, variants, "time_to_target"):
+                unbeaten.append(rival)
+    return [each._replace(is_unbeaten=each in unbeaten) for each in standings]
 
 
 def rank_times(times: Mapping[str, Floats], methods: Mapping[str, str]) -> list[Standing]:
@@ -232,6 +248,9 @@ def _describe_wins(run: Run, cells: Sequence[Sequence[Standing]], *, has_scenari
     if len({job.seed for job in run.jobs}) < statistics.MIN_SEEDS_FOR_CI:
         return "A test of significance needs at least three seeds."
     wins = Counter(first.arm for first, *others in cells if not any(each.is_unbeaten for each in others))
+    leads = ((first.variant, [each.variant for each in others]) for first, *others in cells)
+    if not wins and not all(may_beat(run, *lead, "time_to_target") for lead in leads):
+        return "No arm is named the winner."
     if not has_scenarios:
         return f"{next(iter(wins), 'No arm')} is significantly faster than all others."
     if not wins:

@@ -1,10 +1,19 @@
-"""Describe which arms are ranked by their server's model, and how much traffic the servers had."""
+"""Describe which arms are ranked by their server's model, and the links and traffic of servers."""
 
 from __future__ import annotations
 
+from math import inf, isclose
 from typing import Any
 
-from decentral.results.reading.run_data import JOB, Run
+from decentral.results.reading.run_data import JOB, Job, Run
+from decentral.results.reading.scenarios import map_base_arms
+
+_LINKS = {
+    "server_upload_mbps": ("an upload bandwidth", "Mbit/s"),
+    "server_download_mbps": ("a download bandwidth", "Mbit/s"),
+    "server_latency_ms": ("a latency", "ms"),
+}
+"""The name and the unit of each setting of a server's link."""
 
 
 def describe_server_model(run: Run) -> str:
@@ -14,6 +23,53 @@ def describe_server_model(run: Run) -> str:
         return ""
     names = "all arms" if len(arms) == len(run.arms) > 1 else ", ".join(arms)
     return f"The metrics and rounds of {names} describe the server's model, not the models of the nodes."
+
+
+def describe_server_links(run: Run) -> list[str]:
+    """Return a sentence for each setting that gives a server another link than a fast node has.
+
+    Such a link matters only if the run also ranks an arm without a server.
+    """
+    headers = run.network.headers
+    if run.is_untrained or all("server" in header for header in headers.values()):
+        return []
+    settings = run.settings
+    bases = map_base_arms(run.resolved)
+    links: dict[tuple[str, str], list[tuple[float, float]]] = {}
+    for job in run.jobs:
+        algorithm = settings.get(job.arm, {}).get("algorithm", {}).get("settings", {})
+        for key in _LINKS:
+            if isinstance(value := algorithm.get(key), int | float) and (job.arm, job.seed) in headers:
+                fast = _find_fast_link(run, job, key)
+                if not isclose(value, fast):
+                    links.setdefault((bases.get(job.arm, job.arm), key), []).append((value, fast))
+    sentences = []
+    for (arm, key), pairs in links.items():
+        name, unit = _LINKS[key]
+        server, node = (_format_span(values, unit) for values in zip(*pairs, strict=True))
+        sentences.append(
+            f'The server of "{arm}" has {name} of {server}, whereas a fast node has {node}. For equal links, '
+            f"remove algorithm.{key}."
+        )
+    return sentences
+
+
+def _find_fast_link(run: Run, job: Job, key: str) -> float:
+    """Return the value that the server's setting ``key`` has for the best link of a node in ``job``."""
+    header = run.network.headers[job.arm, job.seed]
+    if key == "server_latency_ms":
+        return float(1000 * header.get("latency_s", [0.0])[0])
+    uplinks = run.network.uplinks
+    uplinks = uplinks[(uplinks["arm"] == job.arm) & (uplinks["seed"] == job.seed)]
+    rates_bps = uplinks["rate_bps" if key == "server_upload_mbps" else "downlink_bps"].fillna(inf)
+    return float(min(max(rates_bps, default=inf), header.get("pair_bps", [inf])[-1]) / 1e6)
+
+
+def _format_span(values: tuple[float, ...], unit: str) -> str:
+    if min(values) == inf:
+        return "no limit"
+    ends = dict.fromkeys(f"{value:g}" for value in (min(values), max(values)))
+    return f"{' to '.join(ends)} {unit}"
 
 
 def describe_server_traffic(run: Run) -> list[str]:

@@ -17,7 +17,7 @@ their ratios, so that "twice as long" and "half as long" count equally.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -212,6 +212,12 @@ def find_winner(
     return None if list_unbeaten_rivals(results, leader, beats, methods) else leader
 
 
+def list_rivals(arms: Iterable[str], leader: str, methods: Mapping[str, str] | None = None) -> list[str]:
+    """Return the ``arms`` that ``leader`` must beat to win. See ``find_winner``."""
+    others = [arm for arm in arms if arm != leader]
+    return [arm for arm in others if methods and methods[arm] != methods[leader]] or others
+
+
 def list_unbeaten_rivals(
     results: Mapping[str, Floats],
     leader: str,
@@ -219,8 +225,7 @@ def list_unbeaten_rivals(
     methods: Mapping[str, str] | None = None,
 ) -> list[str]:
     """Return the rivals that are not significantly worse than ``leader``. See ``find_winner``."""
-    others = [arm for arm in results if arm != leader]
-    rivals = [arm for arm in others if methods and methods[arm] != methods[leader]] or others
+    rivals = list_rivals(results, leader, methods)
     tries = len(results) - len(rivals)
     return [arm for arm in rivals if not beats(results[leader], results[arm], tries)]
 

@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from decentral.errors import ConfigError, RunFailed, format_problem, join_with_and
+from decentral.results.analysis.advantages import may_beat
 from decentral.results.analysis.compare import FINAL, STOPPED, summarize_jobs
 from decentral.results.analysis.mean_rank import Merit, choose_by_mean_rank
 from decentral.results.analysis.metrics import aggregate_by_round
@@ -236,7 +237,29 @@ def group_by_scenario(run: Run) -> dict[str, list[Trial]]:
     }
 
 
+def name_criterion(run: Run) -> str:
+    """Return the result column by which the trials of a sweep are compared."""
+    return "time_to_target" if run.stopped_jobs else "node_avg"
+
+
 def find_best_trials(run: Run, candidates: Sequence[Trial]) -> dict[str, Trial]:
+    """Return the ``find_leading_trials`` that may beat the other ``candidates`` of their arm.
+
+    A tuning only chooses values, so all its leading trials count.
+    """
+    leaders = find_leading_trials(run, candidates)
+    if _is_tuning(run):
+        return leaders
+    return {
+        arm: leader
+        for arm, leader in leaders.items()
+        if may_beat(
+            run, leader.name, [each.name for each in candidates if each.arm == arm], name_criterion(run)
+        )
+    }
+
+
+def find_leading_trials(run: Run, candidates: Sequence[Trial]) -> dict[str, Trial]:
     """Return, for each arm, the combination of swept values in ``candidates`` with the best final metric.
 
     If jobs were stopped at the target, the shortest time to the target decides instead. An arm is omitted if
@@ -280,7 +303,7 @@ def find_significant_winner(run: Run, candidates: Sequence[Trial]) -> Trial | No
     candidates are compared by their time to the target. Centralized training is ignored.
     """
     winners = find_winners(run, [trial.name for trial in candidates])
-    name = winners.get("time_to_target" if run.stopped_jobs else "node_avg")
+    name = winners.get(name_criterion(run))
     return next((trial for trial in candidates if trial.name == name), None)
 
 

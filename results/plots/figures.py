@@ -102,8 +102,8 @@ def plots(run: Run) -> list[Plot]:
             "means over seeds), and the mean payload that a node sent until then. “≥” marks a lower bound, "
             "because the arm missed the target with some seed. “≈” means that the evaluations are too far "
             "apart for a precise ratio. Bold arms are not significantly slower than the fastest (paired "
-            "t-tests at the 5 % level, each cell on its own). “Not reached” means that no arm reached the "
-            f"target with every seed. {origin}",
+            "t-tests at the 5 % level, each cell on its own), or had a disadvantage. “Not reached” means "
+            f"that no arm reached the target with every seed. {origin}",
         ),
         Plot(
             "sweep",

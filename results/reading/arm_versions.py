@@ -82,7 +82,7 @@ class ArmVersion:
 
     @cached_property
     def _values(self) -> dict[str, Any]:
-        values = dict(Conditions(self.settings, (), ()).values)
+        values = dict(Conditions(self.settings).values)
         values["evaluate.nodes"] = values.get("evaluate.nodes") or "present"
         stop_target = self.source.resolved.get("target") if values.get("run.stop_at_target") else None
         return values | {"target": stop_target}
@@ -99,7 +99,7 @@ class ArmVersion:
 
     @cached_property
     def _repeatable_jobs(self) -> dict[int, Job]:
-        if Conditions(self.settings, (), ()).is_measured or self._values.get("run.clock") == "wall":
+        if Conditions(self.settings).is_measured or self._values.get("run.clock") == "wall":
             return {}
         jobs = [job for job in self.jobs if job.state == "done" and not job.lost]
         return {} if self._values.get("run.stop_at_target") else {job.seed: job for job in jobs}

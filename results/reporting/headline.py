@@ -11,10 +11,11 @@ import pandas as pd
 
 from decentral.errors import format_number, join_with_and
 from decentral.notes import Note
+from decentral.results.analysis.advantages import may_beat
 from decentral.results.analysis.assumptions import describe_network_assumptions
 from decentral.results.analysis.budgets import describe_budgets
-from decentral.results.analysis.compare import compare_arms, drop_references, find_fastest_arm
-from decentral.results.analysis.fairness import list_warnings
+from decentral.results.analysis.compare import compare_arms, drop_references, find_fastest_arm, is_comparable
+from decentral.results.analysis.fairness import list_reasons, list_warnings
 from decentral.results.analysis.local_evaluation import describe_local_evaluation
 from decentral.results.analysis.metrics import select_curve_rows
 from decentral.results.analysis.own_evaluation import describe_own_evaluation
@@ -33,6 +34,7 @@ from decentral.results.analysis.statistics import MIN_SEEDS_FOR_CI, Floats
 from decentral.results.analysis.sweeps import (
     Trial,
     find_best_trials,
+    find_leading_trials,
     find_significant_winner,
     find_sweep_run,
     find_ties,
@@ -40,6 +42,7 @@ from decentral.results.analysis.sweeps import (
     group_by_scenario,
     has_hyperparameters,
     list_trials,
+    name_criterion,
 )
 from decentral.results.analysis.target_levels import collect_level_times, find_later_leader
 from decentral.results.analysis.target_times import (
@@ -47,6 +50,7 @@ from decentral.results.analysis.target_times import (
     bound_time_ratios,
     collect_bounds,
     find_target,
+    has_too_few_evaluations,
     is_significantly_slower,
     is_slower_with_few_seeds,
     list_cut_off_arms,
@@ -61,16 +65,18 @@ from decentral.results.analysis.winners import (
     count_diverged_seeds,
     find_winners,
     format_advice,
+    is_leader_barred,
     is_trustworthy,
     name_rivals,
 )
-from decentral.results.reading.run_data import DAMAGED, NODE, Run
-from decentral.results.reporting.sweep_tables import build_sweep_table
+from decentral.results.reading.run_data import DAMAGED, Run
+from decentral.results.reporting.sweep_tables import add_time_rows, build_sweep_table
 from decentral.results.reporting.tables import build_terminal_table, describe_stopped_jobs
 
 MAX_LISTED_SCENARIOS = 3
 """The most scenarios that the headline describes one by one."""
 _MAX_LISTED_ARMS = 4
+_NO_WINNER = "No arm is named the winner."
 
 TerminalSummary: TypeAlias = tuple[Sequence[str], Sequence[Sequence[str]], str]
 """A summary for the terminal: the headings and rows of a table, and the text below the table."""
@@ -79,17 +85,20 @@ TerminalSummary: TypeAlias = tuple[Sequence[str], Sequence[Sequence[str]], str]
 def summarize_for_terminal(run: Run) -> TerminalSummary:
     """Return the terminal's summary of a run: a table of the arms or the sweep, and a short conclusion."""
     sweep_run = find_sweep_run(run)
-    sentences = [build_headline(run), explain_headline(run), describe_lack_of_learning(run)]
+    sentences = [build_headline(run), explain_headline(run)]
     if sweep_run is not run or run.is_untrained:
         headings, rows = build_terminal_table(run)
         if sweep_run is not None and not run.is_untrained:
             sentences.append(_describe_sweep(sweep_run, "in the tuning"))
     else:
         sweep_table = build_sweep_table(run)
+        shown = "time to the target in seconds" if run.stopped_jobs else f"final {run.metric.title}"
+        if run.target is not None and find_target(run) and not run.stopped_jobs:
+            sweep_table = add_time_rows(run, sweep_table)
+        else:
+            sentences.append(f"The table shows the {shown}.")
         headings = list(sweep_table.headings)
         rows = [[cell.text + " *" * (cell.look == "best") for cell in row] for row in sweep_table.rows]
-        shown = "time to the target in seconds" if run.stopped_jobs else f"final {run.metric.title}"
-        sentences.append(f"The table shows the {shown}.")
     sentences += [describe_local_evaluation(run), describe_server_model(run)]
     sentences.append(describe_own_evaluation(run))
     star_meaning = (
@@ -133,6 +142,8 @@ def build_headline(run: Run) -> str:
         )
     elif find_sweep_run(run) is run:
         sentence = _describe_ranking(run) or _describe_sweep(run)
+    elif target and has_too_few_evaluations(run):
+        sentence = _describe_final_leader(run)
     elif target:
         sentence = _describe_time_to_target(run, target)
     else:
@@ -143,15 +154,24 @@ def build_headline(run: Run) -> str:
 
 
 def explain_headline(run: Run) -> str:
-    """Return the sentences that follow the headline: the test, the traffic, final results and budgets."""
+    """Return the sentences that follow the headline: the details, and why an arm may not win."""
+    return " ".join(filter(None, [*_list_details(run), *list_reasons(run)]))
+
+
+def _list_details(run: Run) -> list[str]:
+    """Return the sentences on the test, the traffic, final results and budgets. Some may be empty."""
     is_unknown = set(list_cut_off_arms(run)) - set(run.references)
     if not is_trustworthy(run) or run.metric.higher_is_better is None or is_unknown or run.is_untrained:
-        return ""
+        return []
     if find_sweep_run(run) is run:
         sentences = [describe_final_results(run), _describe_sweep_uncertainty(run)]
         can_name_winners = not run.stopped_jobs and _count_seeds(run) >= MIN_SEEDS_FOR_CI
         if _describe_ranking(run) and (has_hyperparameters(run) or can_name_winners):
             sentences.insert(0, _describe_sweep(run))
+    elif find_target(run) and has_too_few_evaluations(run):
+        sentences = ["The jobs have too few evaluations to compare times. To compare them, set a target."]
+        if len(run.arms) - len(run.references) < 2:
+            return []
     else:
         sentences = [
             _describe_uncertainty(run),
@@ -159,13 +179,39 @@ def explain_headline(run: Run) -> str:
             describe_final_results(run),
             _describe_harder_targets(run),
         ]
-    return " ".join(filter(None, [*sentences, describe_budgets(run)]))
+    return [*sentences, describe_budgets(run)]
+
+
+def _describe_final_leader(run: Run) -> str:
+    """Return the headline that compares only the final results."""
+    table = drop_references(run, compare_arms(run))
+    results = table.set_index("arm")["node_avg"].dropna()
+    results = results.sort_values(ascending=not run.metric.higher_is_better, kind="stable")
+    values = {arm: _format_rounded_metric(run, value) for arm, value in results.items()}
+    if not values:
+        return "No arm has a final result with all seeds."
+    result = f"final {run.metric.title}"
+    if winner := find_winners(run, run.arms).get("node_avg"):
+        return f"{winner} has the best {result} ({values[winner]}), with a significant lead."
+    clauses = [f"{value} for {arm}" for arm, value in values.items()]
+    if len(clauses) > _MAX_LISTED_ARMS:
+        clauses[_MAX_LISTED_ARMS - 1 :] = [f"no better for {len(clauses) - _MAX_LISTED_ARMS + 1} other arms"]
+    facts = f"The {result} is {join_with_and(clauses)}."
+    if len(table) < 2:
+        return facts
+    if not is_comparable(table) or is_leader_barred(run, run.arms, "node_avg"):
+        return f"{facts} {_NO_WINNER}"
+    if _count_seeds(run) < MIN_SEEDS_FOR_CI:
+        return f"{facts} A test of significance needs at least three seeds."
+    return f"{facts} No arm has a significant lead."
 
 
 def _describe_uncertainty(run: Run) -> str:
     """Return that the times to the target have a significant winner, or else what would help to find one."""
     if "time_to_target" in find_winners(run, run.arms):
         return "The lead in the time to the target is significant."
+    if is_leader_barred(run, run.arms, "time_to_target"):
+        return ""
     costs = collect_costs(run, run.arms)
     if not all(bounds[:, 1].all() for bounds in costs.values()):  # The initial models meet the target.
         return ""
@@ -200,6 +246,8 @@ def describe_traffic(run: Run) -> str:
         amount = _format_cost(traffic, cheapest, MB)
         sentences.append(f"{cheapest} needed the least traffic, {amount} MB per node.")
     elif sentences and _count_seeds(run) >= MIN_SEEDS_FOR_CI:
+        if is_leader_barred(run, run.arms, "bytes_to_target"):
+            return sentences[0]
         sentences.append("No arm needed significantly less traffic than all the others.")
     return " ".join(sentences)
 
@@ -222,6 +270,8 @@ def _describe_harder_targets(run: Run) -> str:
     if run.stopped_jobs or (found := find_later_leader(harder, fastest)) is None:
         return ""
     arm, level = found
+    if not may_beat(run, arm, harder[level], "time_to_target"):
+        return ""
     if _find_first_arm(run, target) is None and find_winners(run, run.arms).get("node_avg") != arm:
         return ""
     return (
@@ -267,10 +317,11 @@ def _compare_best_trials(run: Run) -> str:
         return ""
     (trials,) = groups.values()
     arms = {trial.arm for trial in trials if trial.name not in run.references}
-    if len(arms) < 2 or _count_seeds(run) < MIN_SEEDS_FOR_CI or not find_best_trials(run, trials):
+    if len(arms) < 2 or _count_seeds(run) < MIN_SEEDS_FOR_CI or not find_leading_trials(run, trials):
         return ""
     winner = find_significant_winner(run, trials)
-    sentence = f"With these values, {_describe_winner(run, winner)}."
+    opening = "With these values" if arms <= find_best_trials(run, trials).keys() else "Over all values"
+    sentence = f"{opening}, {_describe_winner(run, trials)}."
     bias = " Its hyperparameters were selected on the same results, so use [tune] for an unbiased comparison."
     return sentence + bias if winner is not None and winner.hyperparameters else sentence
 
@@ -284,11 +335,11 @@ def _describe_sweep_uncertainty(run: Run) -> str:
     for trials in group_by_scenario(run).values():
         ranked = [trial for trial in trials if trial.name not in run.references]
         best_trials = find_best_trials(run, ranked)
-        if len(best_trials) > 1 and find_significant_winner(run, ranked) is None:
+        if len(best_trials) > 1 and _is_undecided(run, ranked):
             undecided.append(ranked)
         for arm in best_trials:
             variants = [trial for trial in ranked if trial.arm == arm]
-            if len(variants) > 1 and find_significant_winner(run, variants) is None:
+            if len(variants) > 1 and _is_undecided(run, variants):
                 undecided.append(variants)
                 uncertain_arms.append(arm)
     if not undecided:
@@ -304,47 +355,24 @@ def _describe_sweep_uncertainty(run: Run) -> str:
     return f"For {names}, the best values are not significantly better than all other values. {advice}"
 
 
+def _is_undecided(run: Run, trials: Sequence[Trial]) -> bool:
+    """Return whether only the test of significance keeps the best of ``trials`` from winning."""
+    return find_significant_winner(run, trials) is None and not _is_barred(run, trials)
+
+
+def _is_barred(run: Run, trials: Sequence[Trial]) -> bool:
+    return is_leader_barred(run, [trial.name for trial in trials], name_criterion(run))
+
+
 def _format_rounded_metric(run: Run, value: float) -> str:
     return format_metric_value(run, float(format_number(value)))
 
 
-MIN_HEADROOM_GAIN, MIN_RELATIVE_GAIN = 0.05, 0.02
-"""The fractions below which an improvement is negligible.
-
-The first applies to a percentage metric and is relative to the largest possible improvement. The second
-applies to other metrics and to the loss, and is relative to the initial value.
-"""
-
-
-def describe_lack_of_learning(run: Run) -> str:
-    """Return a warning if no arm noticeably improved its metric or loss, or else ""."""
-    higher_is_better, rows = run.metric.higher_is_better, select_curve_rows(run.evaluations)
-    trained = any(arm.get("train", {}).get("mode") != "none" for arm in run.settings.values())
-    if higher_is_better is None or rows.empty or not run.complete or not trained or run.stopped_jobs:
-        return ""
-    by_node = rows.sort_values("time_s", kind="stable").groupby(NODE, observed=True)
-    first, last = (
-        end.groupby("arm", observed=True)[["score", "test_loss"]].mean()
-        for end in (by_node.head(1), by_node.tail(1))
-    )
-    gain = (last["score"] - first["score"]) * (1 if higher_is_better else -1)
-    threshold = MIN_RELATIVE_GAIN * first["score"].abs()
-    if run.metric.percent:  # A pretrained model may have little room left to improve.
-        threshold = MIN_HEADROOM_GAIN * (1 - first["score"] if higher_is_better else first["score"])
-    loss_improved = first["test_loss"] - last["test_loss"] > MIN_RELATIVE_GAIN * first["test_loss"].abs()
-    if gain.isna().all() or (gain > threshold).any() or loss_improved.any():
-        return ""
-    arm = str(gain.idxmax())
-    initial, final = (_format_rounded_metric(run, end["score"][arm]) for end in (first, last))
-    return (
-        f"No arm learned much: in the best arm, {run.metric.title} went from {initial} to {final}. Try "
-        "another train.lr or a longer run."
-    )
-
-
 def _describe_ranking(run: Run) -> str:
     target = find_target(run)
-    return "" if target is None else describe_ranking(run, _describe_goal(run, target.value))
+    if target is None or has_too_few_evaluations(run):
+        return ""
+    return describe_ranking(run, _describe_goal(run, target.value))
 
 
 def _describe_sweep(run: Run, place: str = "") -> str:
@@ -355,7 +383,7 @@ def _describe_sweep(run: Run, place: str = "") -> str:
     is a phrase that says where the values were found.
     """
     groups = group_by_scenario(run)
-    if not any(find_best_trials(run, candidates) for candidates in groups.values()):
+    if not any(find_leading_trials(run, candidates) for candidates in groups.values()):
         outcome = "reached the target with" if run.stopped_jobs else "has a final result for"
         return f"No combination of values {outcome} all seeds."
     counts = [sum(trial.name not in run.references for trial in trials) for trials in groups.values()]
@@ -380,9 +408,9 @@ def _describe_best_choices(run: Run, groups: Mapping[str, Sequence[Trial]], plac
             "the table marks them all."
         )
     clauses = {
-        scenario: _describe_hyperparameters(run, find_best_trials(run, candidates))
+        scenario: _describe_hyperparameters(run, candidates)
         if has_hyperparameters(run)
-        else _describe_winner(run, find_significant_winner(run, candidates))
+        else _describe_winner(run, candidates)
         for scenario, candidates in groups.items()
     }
     if len({*clauses.values()}) == 1:
@@ -409,12 +437,16 @@ def _summarize_scenarios(run: Run, groups: Sequence[Sequence[Trial]]) -> str:
         )
     winners = [find_significant_winner(run, trials) for trials in groups]
     wins = Counter(winner.arm for winner in winners if winner is not None)
+    if not wins:
+        return f"No arm is named the winner in any of the {len(groups)} scenarios."
     (first, count), *others = wins.most_common()
     clauses = [f"{first} has the {_name_best_result(run)} in {count} of the {len(groups)} scenarios"]
     clauses += [f"{arm} in {count}" for arm, count in others]
     sentence = f"{join_with_and(clauses)}, with a significant lead."
     if undecided := len(groups) - wins.total():
-        sentence += f" No arm has a significant lead in the remaining {undecided}."
+        is_barred = any(_is_barred(run, trials) for trials in groups)
+        outcome = "is named the winner" if is_barred else "has a significant lead"
+        sentence += f" No arm {outcome} in the remaining {undecided}."
     return sentence
 
 
@@ -423,15 +455,17 @@ def _name_best_result(run: Run) -> str:
     return "shortest time to the target" if run.stopped_jobs else f"best final {run.metric.title}"
 
 
-def _describe_hyperparameters(run: Run, trials: Mapping[str, Trial]) -> str:
+def _describe_hyperparameters(run: Run, candidates: Sequence[Trial]) -> str:
     """Return a clause such as ``the final accuracy is best with train.lr = 0.1 for every arm``."""
     arms_by_choice: dict[str, list[str]] = {}
-    for arm, trial in trials.items():
+    for arm, trial in find_best_trials(run, candidates).items():
         if values := [
             format_choice(run, trial, {key: value}) for key, value in trial.hyperparameters.items()
         ]:
             arms_by_choice.setdefault(join_with_and(values), []).append(arm)
     if not arms_by_choice:
+        if any(trial.hyperparameters for trial in find_leading_trials(run, candidates).values()):
+            return "no swept value is named the best"
         return "no swept value has a result for all seeds"
     every_arm = {trial.arm for trial in list_trials(run)}
     phrases = [
@@ -443,11 +477,13 @@ def _describe_hyperparameters(run: Run, trials: Mapping[str, Trial]) -> str:
     return f"the {best} {', '.join(phrases)}"
 
 
-def _describe_winner(run: Run, trial: Trial | None) -> str:
+def _describe_winner(run: Run, trials: Sequence[Trial]) -> str:
     """Return the clause that names the significant winner of one scenario of a sweep."""
-    if trial is not None:
+    if (trial := find_significant_winner(run, trials)) is not None:
         return f"{trial.arm} has the {_name_best_result(run)}, with a significant lead"
     result = "time to the target" if run.stopped_jobs else f"final {run.metric.title}"
+    if _is_barred(run, trials):
+        return f"no arm is named the winner in the {result}"
     return f"no arm has a significant lead in the {result}"
 
 
@@ -486,7 +522,7 @@ def _find_first_arm(run: Run, target: Target) -> str | None:
         return find_winners(run, run.arms).get("time_to_target")
     fastest = find_fastest_arm(run, target.value)
     others = collect_costs(run, run.arms).keys() - {fastest}
-    if fastest is None or not others:
+    if fastest is None or not others or not may_beat(run, fastest, others, "time_to_target"):
         return None
     times = time_to_target(run, target.value)
     return fastest if all(is_slower_with_few_seeds(times, arm, fastest) for arm in others) else None
@@ -523,6 +559,8 @@ def _describe_fastest_arm(run: Run, target: Target, fastest: str) -> str:
     facts = f"{reached} {duration}, and {comparison}."
     if not collect_costs(run, run.arms):
         return f"{facts} The times are not ranked, because the results of some jobs are missing."
+    if not may_beat(run, fastest, others, "time_to_target"):
+        return f"{facts} {_NO_WINNER}"
     if _count_seeds(run) < MIN_SEEDS_FOR_CI:
         return f"{facts} The results do not show which arm is faster."
     return f"{facts} The test compares only the times to the target, and finds no significant difference."

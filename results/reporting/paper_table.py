@@ -14,7 +14,7 @@ from decentral.errors import ConfigError, format_problem, join_with_and, suggest
 from decentral.results.analysis import metrics, quantities, sweeps, target_times
 from decentral.results.analysis.columns import COLUMNS, TARGET_COLUMNS
 from decentral.results.analysis.compare import FINAL, STOPPED, compare_arms, drop_references, is_comparable
-from decentral.results.analysis.fairness import list_warnings
+from decentral.results.analysis.fairness import list_reasons, list_warnings
 from decentral.results.analysis.local_evaluation import describe_local_evaluation
 from decentral.results.analysis.own_evaluation import describe_own_evaluation
 from decentral.results.analysis.quantities import NEVER, format_metric_value
@@ -87,6 +87,7 @@ def format_paper_table(
             None, [describe_local_evaluation(run), describe_server_model(run), describe_own_evaluation(run)]
         ),
         *_describe_bold_type(run, ranked, comparable, shown),
+        *list_reasons(run),
         *_describe_target(run, shown),
         *list_warnings(run, for_paper=True),
         *_list_caveats(run),
@@ -131,7 +132,7 @@ def _build_chosen_columns(run: Run, *, hides_values: bool) -> _Columns:
     for key in keys:
         cells = {}
         for arm in run.arms:
-            held = Conditions(run.settings.get(arm, {}), (), ()).values.get(key)
+            held = Conditions(run.settings.get(arm, {})).values.get(key)
             cells[arm] = Cell(
                 sweeps.format_swept_value(variants.get(arm, {}).get("values", {}).get(key, held))
             )

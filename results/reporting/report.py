@@ -25,6 +25,7 @@ from decentral.errors import DecentralError
 from decentral.files.atomic_write import write_atomically
 from decentral.notes import find_topic
 from decentral.results.analysis import quantities, recorded, sweeps
+from decentral.results.analysis.advantages import may_beat
 from decentral.results.analysis.assumptions import describe_network_assumptions
 from decentral.results.analysis.compare import (
     COSTS,
@@ -67,7 +68,6 @@ from decentral.results.reporting import setup_tables, sweep_tables, tables
 from decentral.results.reporting.csv_text import format_csv
 from decentral.results.reporting.headline import (
     build_headline,
-    describe_lack_of_learning,
     explain_headline,
     summarize_for_terminal,
 )
@@ -254,7 +254,7 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         tuning=sweep_tables.build_tuning_section(run),
         notes=[
             *list_warnings(run),
-            *filter(None, [describe_lack_of_learning(run), tables.describe_stopped_jobs(run)]),
+            *filter(None, [tables.describe_stopped_jobs(run)]),
             *filter(None, [describe_local_evaluation(run), describe_server_model(run)]),
             *filter(None, [tables.describe_evaluation_after_training(run), describe_own_evaluation(run)]),
             *list_stored_notes(run),
@@ -479,8 +479,13 @@ def build_paired_table(run: Run, max_arms: int = 4) -> tuple[Table | None, str]:
         quantity = build_difference_quantity(run.metric, str(name))
         # Among many pairs, some intervals exclude 0 by chance. Only a winner's differences are bold.
         winners = [arm for column, arm in find_winning_cells(run) if column == name]
-        has_winner = pairs["arm_a"].isin(winners) | pairs["arm_b"].isin(winners)
-        css_classes = ["best" if is_bold else "" for is_bold in has_winner & pairs["separated"].eq(True)]
+        css_classes = []
+        for pair in pairs.to_dict("records"):
+            arms = pair["arm_a"], pair["arm_b"]
+            has_winner = any(arm in winners for arm in arms)
+            is_first_better = (pair["difference"] > 0) == (name != "node_std" and run.metric.higher_is_better)
+            is_fair = may_beat(run, arms[0] if is_first_better else arms[1], arms, str(name))
+            css_classes.append("best" if has_winner and pair["separated"] and is_fair else "")
         columns[quantity.title] = list(map(Cell, quantity.format_column(pairs["differences"]), css_classes))
     return tables.table_from_columns(columns), note
 

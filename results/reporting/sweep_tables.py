@@ -49,7 +49,7 @@ from decentral.results.reading.scenarios import (
     list_covered_values,
     read_swept_values,
 )
-from decentral.results.reporting.tables import Cell, Table
+from decentral.results.reporting.tables import Cell, Table, name_target_columns
 
 
 def _find_highlighted_trials(run: Run) -> set[Trial]:
@@ -93,7 +93,24 @@ def build_sweep_table(run: Run) -> Table:
     If jobs were stopped at the target, the table shows the times to the target instead. The columns are the
     values of the last swept setting. The rows are the combinations of an arm and the other swept values.
     """
-    by_time, highlighted = bool(run.stopped_jobs), _find_highlighted_trials(run)
+    return _tabulate_trials(run, _find_highlighted_trials(run), by_time=bool(run.stopped_jobs))
+
+
+def add_time_rows(run: Run, finals: Table) -> Table:
+    """Return the table of a sweep's final metrics with the times to ``run.target`` below each row."""
+    assert run.target is not None
+    times = _tabulate_trials(run, set(), by_time=True)
+    labels = [f"final {run.metric.title}", name_target_columns(run, run.target)[0]]
+    words = finals.words
+    rows = [
+        [*row[:words], Cell(label), *row[words:]]
+        for pair in zip(finals.rows, times.rows, strict=True)
+        for label, row in zip(labels, pair, strict=True)
+    ]
+    return Table([*finals.headings[:words], "result", *finals.headings[words:]], rows, words + 1)
+
+
+def _tabulate_trials(run: Run, highlighted: set[Trial], *, by_time: bool) -> Table:
     quantity = SECONDS if by_time else build_quantities(run.metric)["node_avg"]
     results = {trial: trial.time_bounds if by_time else trial.scores for trial in list_trials(run)}
     texts = dict(zip(results, quantity.format_column(results.values()), strict=True))

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from decentral import NS_PER_S
+from decentral.files.run_records import ResolvedRecord
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.compose import SharedCache, count_local_steps, count_samples
-from decentral.results.reading.arm_conditions import Conditions, find_differences
+from decentral.results.reading.arm_conditions import Conditions, explain_advantages, find_other_differences
+from decentral.results.reading.scenarios import tunes_concurrency
 
 
 def describe_unequal_jobs(jobs: Sequence[JobSpec], experiment: Experiment | None = None) -> list[str]:
-    """Return a warning, with advice, for each difference in processor speed, links, graph, data or budget.
+    """Return a warning, with advice, for each difference between the arms that is known before the run.
 
     If ``experiment`` has a sweep, only the jobs of the same scenario are compared.
     """
@@ -22,13 +24,18 @@ def describe_unequal_jobs(jobs: Sequence[JobSpec], experiment: Experiment | None
     if len(compared) < 2:
         return []
     cache = SharedCache()
-    conditions = [_read_conditions(job, cache) for job in compared]
-    differences = find_differences(conditions, {} if experiment is None else experiment.resolved())
-    return [f"{each.describe()} {each.advice}" for each in differences]
+    resolved: ResolvedRecord = {} if experiment is None else experiment.resolved()
+    is_tuned = tunes_concurrency(resolved)
+    arms = [_read_conditions(job, cache, tunes_concurrency=is_tuned) for job in compared]
+    differences = explain_advantages(arms, resolved) + find_other_differences(arms, resolved)
+    return [each.describe() for each in differences]
 
 
-def _read_conditions(job: JobSpec, cache: SharedCache) -> Conditions:
+def _read_conditions(job: JobSpec, cache: SharedCache, *, tunes_concurrency: bool) -> Conditions:
     world = job.world.with_compute_times(count_local_steps(job, cache), job.world.compute.nominal_ns)
     compute_s = [world.compute.nominal_duration_ns(node) / NS_PER_S for node in range(world.nodes)]
     sample_counts = count_samples(job, cache) if job.arm.train.full_epochs else []
-    return Conditions(job.arm.model_dump(mode="json"), compute_s, sample_counts)
+    limits = job.arm.run
+    duration_s = None if limits.max_rounds or limits.stop_at_target else limits.time_limit_s
+    settings = job.arm.model_dump(mode="json")
+    return Conditions(settings, compute_s, sample_counts, duration_s, tunes_concurrency)

@@ -1,0 +1,74 @@
+"""Decide whether an arm may beat another. Every table, sentence and map that names a winner asks here."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+
+from decentral.results.analysis.compare import NO_EVALUATION, STOPPED, compare_arms
+from decentral.results.analysis.learning_gains import find_arms_without_learning
+from decentral.results.analysis.target_times import TARGET_BOUNDS
+from decentral.results.reading.arm_conditions import Conditions, has_advantage
+from decentral.results.reading.run_data import Job, Run
+from decentral.results.reading.scenarios import tunes_concurrency
+
+
+def may_beat(run: Run, arm: str, rivals: Iterable[str], column: str) -> bool:
+    """Return whether ``arm`` may be called better than each of its ``rivals`` in the result ``column``.
+
+    An arm may not win through an advantage, or without having learned anything. Its results are not tested.
+    """
+    if arm in find_arms_without_learning(run):
+        return False
+    conditions = read_conditions(run)
+    if arm not in conditions:  # The run has lost its settings, which the verdict says.
+        return True
+    is_final = column not in TARGET_BOUNDS
+    others = (conditions[rival] for rival in rivals if rival != arm and rival in conditions)
+    return not any(has_advantage(conditions[arm], other, is_final=is_final) for other in others)
+
+
+@lru_cache(maxsize=2)  # a run and its tuning
+def read_conditions(run: Run) -> Mapping[str, Conditions]:
+    """Return the conditions of each arm that has started.
+
+    The compute times come from one job, if possible of the lowest seed with which the most arms have started.
+    """
+    settings = run.settings
+    started = [job for job in run.jobs if job.found and job.arm in settings]
+    counts = Counter(job.seed for job in started)
+    seed = max(sorted(counts), key=counts.__getitem__, default=None)
+    jobs: dict[str, Job] = {}
+    for job in started:
+        if job.seed == seed or job.arm not in jobs:
+            jobs[job.arm] = job
+    durations_s = _find_durations(run) if jobs else {}
+    is_tuned = any(tunes_concurrency(each.resolved) for each in run.sources or [run])
+    return {
+        arm: Conditions(
+            settings[arm],
+            run.network.headers.get((arm, job.seed), {}).get("compute_s", ()),
+            job.rows,
+            durations_s.get(arm),
+            is_tuned,
+            _read_dataset_checksum(run, job),
+        )
+        for arm, job in jobs.items()
+    }
+
+
+def _find_durations(run: Run) -> dict[str, float]:
+    """Return the mean time until the final results, for each arm that has such results."""
+    table = compare_arms(run)
+    table = table[~table["basis"].isin([NO_EVALUATION, STOPPED]) & table["time_s"].notna()]
+    return dict(zip(table["arm"], table["time_s"], strict=True))
+
+
+def _read_dataset_checksum(run: Run, job: Job) -> str | None:
+    """Return the checksum of the samples of a combined run's ``job``, without the part of its seed."""
+    for source in run.sources:
+        for entry in source.manifest["jobs"]:
+            if (source.folder, entry["arm"]) == job.origin and entry.get("data_fingerprint"):
+                return entry["data_fingerprint"][:8]
+    return None
