@@ -16,7 +16,7 @@ from decentral.launch.plan.advice.fairness import describe_unequal_jobs
 from decentral.launch.plan.compose import SharedCache, compose_job
 from decentral.launch.plan.shared_compute import share_compute_times
 from decentral.launch.plan.study import build_study
-from decentral.results.analysis.fairness import describe_unequal_conditions
+from decentral.results.analysis.fairness import list_reasons, list_warnings
 from decentral.results.notebook import Results
 from decentral.results.reading.read import read_run
 from decentral.results.reporting.report import render_report
