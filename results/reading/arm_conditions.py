@@ -142,6 +142,12 @@ class Conditions:
             return isinstance(rule, str)
         return rule == "measured" or self.values.get("run.clock") == "wall"
 
+    @property
+    def slowdowns(self) -> list[float]:
+        """The factors by which ``compute.slow_nodes`` lengthens the nodes' training, smallest first."""
+        slow = [self.values.get("compute.slow_factor", 1.0)] * self.values.get("compute.slow_nodes", 0)
+        return [1.0] * (self.settings["nodes"] - len(slow)) + slow
+
     @cached_property
     def step_s(self) -> list[float]:
         """The nodes' emulated times per local step, fastest first, or an empty list if they are unknown."""
@@ -187,8 +193,9 @@ def find_other_differences(arms: Sequence[Conditions], resolved: ResolvedRecord)
     found = []
     for group in _group_by_scenario(arms, resolved):
         found += _compare_graphs(group, resolved)
-        if jitter := _describe_key(group, "compute.jitter"):
-            found.append(Difference("jitter", jitter, "Give all arms the same compute.jitter."))
+        for subject, key in (("jitter", "compute.jitter"), ("slow nodes", "compute.slow_which")):
+            if details := _describe_key(group, key):
+                found.append(Difference(subject, details, f"Give all arms the same {key}."))
     for group in _group_over_nodes(arms, resolved):
         if any(_has_faster_processors(*pair) for pair in permutations(group, 2)):
             found.append(_explain_processors(group)._replace(consequence=""))
@@ -218,11 +225,12 @@ def _has_faster_processors(arm: Conditions, rival: Conditions) -> bool:
 
     A measured time cannot be compared with an emulated one, so each of the two may be the faster one.
     """
-    if arm.is_measured and rival.is_measured:
-        has_more_threads = arm.values.get("train.threads", 1) > rival.values.get("train.threads", 1)
-        return has_more_threads or arm.values.get("train.device") != rival.values.get("train.device")
-    if arm.is_measured or rival.is_measured:
+    if arm.is_measured != rival.is_measured:
         return True
+    if arm.is_measured:
+        has_more_threads = arm.values.get("train.threads", 1) > rival.values.get("train.threads", 1)
+        has_other_device = arm.values.get("train.device") != rival.values.get("train.device")
+        return has_more_threads or has_other_device or _is_slower(rival.slowdowns, arm.slowdowns)
     if not _is_slower(rival.sample_s, arm.sample_s):
         return False
     # The smaller last batch of an epoch does not make a processor slower.
@@ -275,7 +283,7 @@ def _explain_durations(arms: Sequence[Conditions]) -> Difference:
     durations_s = {arm: arm.duration_s or 0.0 for arm in arms}
     ordered = sorted(arms, key=durations_s.__getitem__, reverse=True)
     values = _list_values(ordered, lambda arm: f"{format_number(durations_s[arm])} s")
-    line = f"run.time_limit_s = {durations_s[ordered[0]]:.3g}"
+    line = f"run.time_limit_s = {format_number(durations_s[ordered[0]])}"
     if any(arm.values.get("run.max_rounds") for arm in arms):
         line += " in place of run.max_rounds"
     if any(arm.values.get("run.merge_at_end") for arm in arms):

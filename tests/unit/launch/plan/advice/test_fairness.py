@@ -14,7 +14,6 @@ from decentral.launch.experiment.document import built_in_experiments, read_expe
 from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.advice.fairness import describe_unequal_jobs
 from decentral.launch.plan.compose import SharedCache, compose_job
-from decentral.launch.plan.shared_compute import share_compute_times
 from decentral.launch.plan.study import build_study
 from decentral.results.analysis.fairness import list_reasons, list_warnings
 from decentral.results.notebook import Results
@@ -42,28 +41,32 @@ ROUNDS = STEP + "run.max_rounds = 8\n"
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        (ARMS + "train.local_steps = 8", 'speed: a local step takes 0.5 s in "A" and 0.125 s in "B".'),
-        (STEPS, '0.5 s in "dpsgd local_steps=2" and 0.125 s in "dpsgd local_steps=8"'),
-        (ARMS + "train.batch = 8", '0.5 s for 4 samples in "A" and 0.5 s for 8 samples in "B"'),
-        (ARMS + "compute.time_per_round = 'measured'", '0.5 s in "A" and its measured time in "B"'),
+        (ARMS + "train.local_steps = 8", 'one sample takes 0.125 s in "A" and 0.0312 s in "B".'),
+        (STEPS, '0.125 s in "dpsgd local_steps=2" and 0.0312 s in "dpsgd local_steps=8"'),
+        (ARMS + "train.batch = 8", "give all arms compute.time_per_sample = 0.125 in place of"),
+        (ARMS + "compute.time_per_round = 'measured'", '0.125 s in "A" and its measured time in "B"'),
         (
             "compute.time_per_round = 'measured'\n" + ARMS + "train.threads = 2",
-            'measured, and train.threads is 1 in "A" and 2 in "B".',
+            'processor speed: train.threads is 1 in "A" and 2 in "B".',
         ),
-        # Sending 100 values of 32 bits takes 0.032 s. A node has 2 or 3 neighbors, and takes 2 steps.
+        (
+            "compute.time_per_round = 'measured'\n" + ARMS + "compute.slow_nodes = 1",
+            'processor speed: compute.slow_nodes is 0 in "A" and 1 in "B".',
+        ),
+        # Sending 100 values of 32 bits takes 0.032 s. A node has 2 or 3 neighbors, and trains on 8 samples.
         (
             "compute.time_per_round = 'match_comm'\n" + ARMS + "topology = 'complete'",
-            '0.032 s in "A" and 0.048 s',
+            '0.008 s in "A" and 0.012 s',
         ),
-        (ARMS + "compute.slow_nodes = 1", 'processors: compute.slow_nodes is 0 in "A" and 1 in "B".'),
-        (ARMS + "network.stragglers = 1", 'links: network.stragglers is 0 in "A" and 1 in "B".'),
-        (ARMS + "timeline = [{from_s = 1.0, latency_ms = 9.0}]", '"A" and "B" have different timelines'),
-        (ROUNDS + ARMS + "train.batch = 8\ncompute.time_per_step = 0.02", "budget: they take equally many"),
+        (ARMS + "compute.slow_nodes = 1", 'speed: compute.slow_nodes is 0 in "A" and 1 in "B".'),
+        (ARMS + "compute.jitter = 0.1", "Give all arms the same compute.jitter."),
+        (ARMS + "adversaries = {count = 1, attack = 'noise'}", 'adversaries.count is 0 in "A" and 1 in "B"'),
+        (ARMS + "network.stragglers = 1", 'network: network.stragglers is 0 in "A" and 1 in "B".'),
+        (ARMS + "timeline = [{from_s = 1.0, latency_ms = 9.0}]", 'change in other ways in "A" than in "B"'),
         (ARMS + "data.public_samples = 8", 'data: data.public_samples is 0 in "A" and 8 in "B".'),
         (ARMS + "nodes = 5", 'data: nodes is 4 in "A" and 5 in "B".'),
         ("sweep.nodes = [4, 5]\n" + ARMS + "data.rows = 80", '160 in "A nodes=4" and 80 in "B nodes=4".'),
-        (ARMS + "run.time_limit_s = 8.0", 'budget: run.time_limit_s is 4.0 in "A" and 8.0 in "B".'),
-        (ROUNDS + ARMS + "train.local_steps = 8", '8 (16 local steps) in "A" and 8 (64 local steps) in "B"'),
+        (ARMS + "run.time_limit_s = 8.0", 'duration: a job takes 8 s in "B" and 4 s in "A".'),
     ],
 )
 def test_a_difference_gets_one_warning(tmp_path: Path, text: str, expected: str) -> None:
@@ -86,6 +89,8 @@ def test_threads_are_no_condition_if_compute_times_are_not_measured(tmp_path: Pa
         "compute.time_per_round = 'measured'\n" + STEPS,
         ROUNDS + ARMS + "train.local_steps = 8\nrun.max_rounds = 2",
         ARMS + "run.max_rounds = 1000",
+        ARMS + "run.time_limit_s = 4.4",
+        ARMS + "train.batch = 8\n[compute]\ntime_per_sample = 0.01",
         ARMS + "train = {batch = 8, local_steps = 1}",
         ARMS + "compute.slow_factor = 9.0",
         ARMS + "algorithm = 'centralized'\ntrain.local_steps = 8",
@@ -116,16 +121,16 @@ def test_the_commands_and_the_run_folder_agree(
 ) -> None:
     path = tmp_path / "fair.toml"
     path.write_text(EXPERIMENT + "compute.time_per_round = 1.0\n" + text)
-    expected = (
-        f'differ in processor speed: a local step takes 0.5 s in "{names[0]}" and 0.125 s in "{names[1]}".'
-    )
+    expected = f'one sample takes 0.125 s in "{names[0]}" and 0.0312 s in "{names[1]}".'
+    start = "differ in processor speed: training on"
     for command in (["validate"], ["run", "--no-report", "--out", str(tmp_path)]):
         result = CliRunner().invoke(app, [*command, str(path), "--executor", "inline"])
         assert result.exit_code == 0, result.output
-        assert result.output.count(f"WARNING: The arms {expected} Give all arms") == 1
+        assert result.output.count(f"WARNING: The arms {start} {expected} No arm beats") == 1
     run = read_run(next(tmp_path.glob("fair-*")))
-    assert describe_unequal_conditions(run) == [f"{subject} {expected}"]
-    assert result.output.count(expected) == 1
+    (sentence,) = [text for text in list_reasons(run) + list_warnings(run) if expected in text]
+    assert sentence.startswith(f"{subject} {start} {expected}")
+    assert result.output.count(expected) == 1 + (subject == "The arms")  # The verdict repeats its reasons.
     results = Results(run.folder)
     for shown in (
         unescape(render_report(run, ())),
