@@ -55,13 +55,14 @@ def _read_limits(run: Run, job: Job) -> tuple[int | None, float | None]:
 
 
 def _find_durations(run: Run, jobs: Iterable[Job]) -> dict[Job, float]:
-    """Return each job's time limit if that limit has ended it, and otherwise the time of its last round."""
+    """Return the time of each job's last round, or its time limit if that has ended the job later."""
     ends_s: Any = select_last_counters(run).groupby(JOB, observed=True)["time_s"].max().to_dict()
     durations_s = {}
     for job in jobs:
         max_rounds, limit_s = _read_limits(run, job)
         has_all_rounds = job.rounds == (max_rounds, max_rounds)
-        durations_s[job] = ends_s[job.arm, job.seed] if has_all_rounds or limit_s is None else limit_s
+        end_s = ends_s[job.arm, job.seed]
+        durations_s[job] = end_s if has_all_rounds or limit_s is None else max(end_s, limit_s)
     return durations_s
 
 

@@ -283,7 +283,9 @@ def _explain_durations(arms: Sequence[Conditions]) -> Difference:
     durations_s = {arm: arm.duration_s or 0.0 for arm in arms}
     ordered = sorted(arms, key=durations_s.__getitem__, reverse=True)
     values = _list_values(ordered, lambda arm: f"{format_number(durations_s[arm])} s")
-    line = f"run.time_limit_s = {format_number(durations_s[ordered[0]])}"
+    longest_s = durations_s[ordered[0]]
+    limit_s = min(longest_s, ordered[0].values.get("run.time_limit_s") or longest_s)
+    line = f"run.time_limit_s = {format_number(limit_s)}"
     if any(arm.values.get("run.max_rounds") for arm in arms):
         line += " in place of run.max_rounds"
     if any(arm.values.get("run.merge_at_end") for arm in arms):

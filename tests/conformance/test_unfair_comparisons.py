@@ -82,7 +82,7 @@ def test_more_nodes_with_whole_epochs_get_other_processors_only_with_a_fixed_rou
     """
     results = run(tmp_path, text)
     for shown in (capfd.readouterr().err, summarize(results), results.table("markdown").replace("\\", "")):
-        assert ("differ in processor speed" in shown and "compute.time_per_step" in shown) == bool(compute)
+        assert ("differ in processor speed" in shown and "compute.time_per_sample" in shown) == bool(compute)
 
 
 def test_validate_checks_each_partition_with_every_seed(tmp_path, monkeypatch):

@@ -39,8 +39,10 @@ def test_a_tuned_run_shows_each_warning_once_and_reports_it(tmp_path):
     process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
     (report,) = tmp_path.glob("runs/*/report.html")
     page = html.unescape(report.read_text(encoding="utf-8"))
+    assert process.stderr.count("differ in processor speed") == 1
+    assert process.stdout.count("differ in processor speed") == 1  # The verdict gives its reasons.
+    assert "differ in processor speed" in page
     for phrase in (
-        "differ in processors",
         "the largest train.lr (0.01) is best for A and B",
         "each curve has only two points",
     ):

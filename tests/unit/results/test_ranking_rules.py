@@ -7,7 +7,7 @@ from dataclasses import replace
 import pandas as pd
 import pytest
 
-from decentral.results.analysis import compare, target_levels, winners
+from decentral.results.analysis import compare, fairness, target_levels, winners
 from decentral.results.reading.run_data import Metric
 from decentral.results.reporting import headline, tables
 from tests.support.hand_made_runs import (
@@ -149,7 +149,7 @@ def test_rival_is_described_by_what_is_known_about_its_time(bounds, diverged, ex
 def test_warning_about_little_learning_names_the_arm_with_the_largest_mean_gain():
     curves = {"a": [[0.6, 0.5]] * 2, "b": [[0.1, 0.11], [0.3, 0.33]]}
     run = make_curve_run(curves, resolved=list_arms(a={}, b={}))
-    assert "went from 20 % to 22 %" in headline.describe_lack_of_learning(run)
+    assert "went from 20 % to 22 %" in fairness.describe_lack_of_learning(run)
 
 
 def test_levels_run_from_the_best_initial_value_to_the_best_value_of_any_seed():

@@ -11,15 +11,15 @@ from typer.testing import CliRunner
 
 from decentral.launch.cli import app
 from decentral.launch.experiment.document import built_in_experiments, read_experiment
-from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.plan.advice.fairness import describe_unequal_jobs
 from decentral.launch.plan.compose import SharedCache, compose_job
+from decentral.launch.plan.processors import fill_in_compute_times
 from decentral.launch.plan.study import build_study
 from decentral.results.analysis.fairness import list_reasons, list_warnings
 from decentral.results.notebook import Results
 from decentral.results.reading.read import read_run
 from decentral.results.reporting.report import render_report
-from tests.support.harness import write_and_load_experiment
+from tests.support.harness import expand_with_graphs, write_and_load_experiment
 from tests.support.paths import ROOT
 
 EXPERIMENT = """
@@ -90,7 +90,7 @@ def test_threads_are_no_condition_if_compute_times_are_not_measured(tmp_path: Pa
         ROUNDS + ARMS + "train.local_steps = 8\nrun.max_rounds = 2",
         ARMS + "run.max_rounds = 1000",
         ARMS + "run.time_limit_s = 4.4",
-        ARMS + "train.batch = 8\n[compute]\ntime_per_sample = 0.01",
+        "compute.time_per_sample = 0.01\n" + ARMS + "train.batch = 8",
         ARMS + "train = {batch = 8, local_steps = 1}",
         ARMS + "compute.slow_factor = 9.0",
         ARMS + "algorithm = 'centralized'\ntrain.local_steps = 8",
@@ -142,9 +142,9 @@ def test_the_commands_and_the_run_folder_agree(
 
 
 UNEQUAL_ON_PURPOSE = {
-    "churn": ["how links and nodes change over time", "budget"],  # It has shorter controls without churn.
-    "divshare/fig6b": ["links"],  # Each arm is one network.
-    "divshare/fig6b_digits": ["links"],
+    "churn": ["timeline", "duration"],  # It has shorter controls without churn.
+    "divshare/fig6b": ["network"],  # Each arm is one network.
+    "divshare/fig6b_digits": ["network"],
 }
 
 
@@ -162,7 +162,8 @@ def test_shipped_experiments_are_unequal_only_on_purpose(
     for name, path in (built_in_experiments() | examples).items():
         overrides = ["data.name=digits"] if name.startswith("finetune/") else []
         cache = SharedCache()
-        experiment = share_compute_times(expand_draft(read_experiment(path, overrides, [1])), cache)
+        draft = read_experiment(path, overrides, [1])
+        experiment = fill_in_compute_times(expand_with_graphs(draft), draft.top_level)
         jobs = [compose_job(arm, 1, cache) for arm in experiment.arms]
         for warning in describe_unequal_jobs(jobs, experiment):
             found.setdefault(name, []).append(warning.partition(":")[0].removeprefix("The arms differ in "))
