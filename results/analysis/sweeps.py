@@ -242,21 +242,20 @@ def name_criterion(run: Run) -> str:
     return "time_to_target" if run.stopped_jobs else "node_avg"
 
 
-def find_best_trials(run: Run, candidates: Sequence[Trial]) -> dict[str, Trial]:
-    """Return the ``find_leading_trials`` that may beat the other ``candidates`` of their arm.
+def may_be_best(run: Run, trial: Trial, candidates: Sequence[Trial], column: str) -> bool:
+    """Return whether ``trial`` may beat the other ``candidates`` of its arm in the result ``column``.
 
-    A tuning only chooses values, so all its leading trials count.
+    A tuning only chooses values, so each of its trials may be the best.
     """
+    rivals = [other.name for other in candidates if other.arm == trial.arm]
+    return _is_tuning(run) or may_beat(run, trial.name, rivals, column)
+
+
+def find_best_trials(run: Run, candidates: Sequence[Trial]) -> dict[str, Trial]:
+    """Return the ``find_leading_trials`` that may beat the other ``candidates`` of their arm."""
+    column = name_criterion(run)
     leaders = find_leading_trials(run, candidates)
-    if _is_tuning(run):
-        return leaders
-    return {
-        arm: leader
-        for arm, leader in leaders.items()
-        if may_beat(
-            run, leader.name, [each.name for each in candidates if each.arm == arm], name_criterion(run)
-        )
-    }
+    return {arm: leader for arm, leader in leaders.items() if may_be_best(run, leader, candidates, column)}
 
 
 def find_leading_trials(run: Run, candidates: Sequence[Trial]) -> dict[str, Trial]:

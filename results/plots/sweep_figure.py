@@ -37,6 +37,7 @@ from decentral.results.analysis.sweeps import (
     list_base_arms,
     list_trials,
     list_tried_values,
+    may_be_best,
 )
 from decentral.results.analysis.target_times import list_cut_off_arms
 from decentral.results.plots.labels import make_label, make_unique_labels
@@ -105,6 +106,12 @@ class _Measure(NamedTuple):
         known = {trial.name: trial for trial in candidates if not math.isnan(self.mean(trial))}
         leader = find_leader({name: -self.sign * self.seed_values(trial) for name, trial in known.items()})
         return None if leader is None else known[leader]
+
+    def is_winner(self, run: Run, trial: Trial, candidates: Sequence[Trial]) -> bool:
+        """Return whether ``trial`` is the best of an arm's ``candidates``, and may beat the others."""
+        is_cost = self.seed_values(trial).ndim > 1
+        column = "time_to_target" if is_cost else "node_avg"
+        return trial is self.find_best(candidates) and may_be_best(run, trial, candidates, column)
 
 
 def _sign(run: Run) -> float:
@@ -377,7 +384,7 @@ def _plot_heat_maps(run: Run, measure: _Measure, arms: Sequence[str], entries: S
                 continue
             cells[cell] = measure.mean(trial)
             same_scenario = [other for other in arm_trials if other.scenario == trial.scenario]
-            if len(same_scenario) > 1 and trial is measure.find_best(same_scenario):
+            if len(same_scenario) > 1 and measure.is_winner(run, trial, same_scenario):
                 axes.add_patch(Rectangle((cell[1] - 0.48, cell[0] - 0.48), 0.96, 0.96, fill=False, lw=1.4))
         image = axes.imshow(cells, cmap=colormap, vmin=low, vmax=high, aspect="auto")
         for (row, column), value in np.ndenumerate(cells):

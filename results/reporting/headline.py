@@ -42,6 +42,7 @@ from decentral.results.analysis.sweeps import (
     group_by_scenario,
     has_hyperparameters,
     list_trials,
+    may_be_best,
     name_criterion,
 )
 from decentral.results.analysis.target_levels import collect_level_times, find_later_leader
@@ -400,7 +401,8 @@ def _describe_best_choices(run: Run, groups: Mapping[str, Sequence[Trial]], plac
         arm: None
         for candidates in groups.values()
         for arm, trial in find_best_trials(run, candidates).items()
-        if find_ties(run, candidates, trial)
+        for tie in find_ties(run, candidates, trial)
+        if may_be_best(run, tie, candidates, name_criterion(run))
     }
     if tied_arms:
         return (

@@ -38,6 +38,8 @@ from decentral.results.analysis.sweeps import (
     has_hyperparameters,
     is_tuned_per_scenario,
     list_trials,
+    may_be_best,
+    name_criterion,
 )
 from decentral.results.analysis.target_times import find_target
 from decentral.results.analysis.winners import name_rivals
@@ -66,7 +68,7 @@ def _find_highlighted_trials(run: Run) -> set[Trial]:
             for candidates in groups
             for best in find_best_trials(run, candidates).values()
             for trial in (best, *find_ties(run, candidates, best))
-            if trial.hyperparameters
+            if trial.hyperparameters and may_be_best(run, trial, candidates, name_criterion(run))
         }
     winners = set(list_trials(run))
     for candidates in groups:  # A result that belongs to several scenarios must win in all of them.

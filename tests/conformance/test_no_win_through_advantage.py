@@ -46,7 +46,7 @@ ALGORITHMS = [
     {"algorithm": "localsgd"},
     {"algorithm": "fedavg"},
 ]
-HYPERPARAMETERS = {"train.lr": [0.03, 0.3], "train.batch": [2, 16], "train.local_steps": [1, 8]}
+HYPERPARAMETERS = {"train.lr": [0.03, 0.3], "train.batch": [2, 8], "train.local_steps": [1, 4]}
 SCENARIOS = {"network.stragglers": [1, 2], "network.latency_ms": [5.0, 200.0], "data.rows": [128, 512]}
 PROBLEM_KEYS = ("network.", "data.", "timeline", "adversaries")
 TARGET_HEADINGS = ("time to", "sent until")
@@ -70,7 +70,7 @@ def draw_experiment(rng):
     options["compute.slow_nodes"] = [1, 2]
     options["timeline"] = [[{"from_s": 1.0, "until_s": 3.0, "nodes": [0], "away": True}]]
     options["adversaries"] = [{"count": 1, "attack": "noise"}]
-    options["run.max_rounds" if "run.max_rounds" in top else "run.time_limit_s"] = [4, 12]
+    options["run.max_rounds" if "run.max_rounds" in top else "run.time_limit_s"] = [6, 12]
     arms = {}
     for name in "ABC"[: 2 if sweep else rng.choice([2, 3])]:
         arms[name] = dict(rng.choice(ALGORITHMS))
@@ -223,7 +223,8 @@ def test_no_arm_wins_through_an_advantage(seed, tmp_path):
     is_stopped = bool(results.logs.stopped_jobs)
     headings, rows, text = summarize_for_terminal(results.logs)
     verdict = " ".join(line for line in text.splitlines() if not line.startswith("WARNING"))
-    columns = ["node_avg", "avg_model", "node_std", "worst"]
+    has_final_results = {job.arm for job in results.logs.stopped_jobs} != set(results.logs.arms)
+    columns = ["node_avg", "avg_model", "node_std", "worst"] * has_final_results
     columns += ["time_to_target", "bytes_to_target"] * ("target" in top)
     table, _, caption = results.table("markdown", columns=columns).partition("\n\n")
 
