@@ -86,7 +86,8 @@ def test_cells_are_means_with_intervals_and_the_winner_is_bold(tmp_path: Path) -
 
 @pytest.mark.slow
 def test_the_lowest_value_wins_if_lower_is_better(tmp_path: Path) -> None:
-    assert find_bold(write(tmp_path, GOOD, POOR, metric="rmse", higher_is_better=False), "RMSE") == [1, 1]
+    arms = replace(GOOD, level=-0.6), replace(GOOD, name="better", level=-0.8)
+    assert find_bold(write(tmp_path, *arms, metric="rmse", higher_is_better=False), "RMSE") == [1, 1]
 
 
 UNTRUSTWORTHY = {("poor", 1): {"verdict": "not trustworthy", "reasons": []}}

@@ -60,12 +60,16 @@ def test_traffic_names_the_cheapest_arm_only_if_it_wins_significantly(three_arms
 
 
 def test_comparison_marks_the_winner_of_each_column(three_arms):
-    """The arm with the smallest spread wins ``node_std``, although a higher metric is better."""
+    """Arm a has the smallest spread, but it does not win ``node_std``, because it has learned nothing."""
     table = tables.build_comparison_table(
         three_arms, compare.compare_arms(three_arms), ["node_avg", "node_std"]
     )
     bold = [[cell.text for cell in row if cell.look == "best"] for row in table.rows]
-    assert bold == [["1.56 ± 0.00"], ["6.00 to 7.00", "80.00 ± 2.48"], ["2.00 to 3.00"]]
+    assert bold == [[], ["6.00 to 7.00", "80.00 ± 2.48"], ["2.00 to 3.00"]]
+
+
+def test_the_smallest_spread_wins_although_a_higher_metric_is_better(three_arms):
+    assert winners.find_winners(three_arms, "bc")["node_std"] == "b"
 
 
 def test_summary_estimates_time_traffic_and_ratio_from_both_bounds(three_arms):

@@ -181,7 +181,7 @@ def test_explanation_names_the_arms_whose_best_values_may_be_due_to_chance(
 def test_terminal_marks_the_best_value_and_warns_about_the_edge_of_the_grid(make_sweep):
     run = make_sweep(RATES, ("x", [1], around(0.3)), ("x", [2], around(0.6)), significant="b")
     _, rows, text = headline.summarize_for_terminal(run)
-    assert rows == [["x", "30.00 ± 2.48", "60.00 ± 2.48 *"]]
+    assert rows[0] == ["x", "final accuracy", "30.00 ± 2.48", "60.00 ± 2.48 *"]
     assert text.startswith("* best result of its arm\n")
     assert "the largest train.lr (2) is best for x" in text
     assert "not significantly" not in text

@@ -366,7 +366,7 @@ def test_headline_claims_no_more_than_was_measured(tmp_path: Path, spec: Synthet
 def test_warning_appears_if_no_arm_learned(tmp_path: Path, levels: tuple[float, ...], warned: bool) -> None:
     arms = tuple(SyntheticArm(name=f"{level}", level=level, spread=0.0) for level in levels)
     run = read_run(SyntheticRun(arms=arms, seeds=(1,), target=0.5).write(tmp_path / "run"))
-    warning = "No arm learned much: in the best arm, accuracy went from 0 % to 0.95 %. Try another train.lr"
+    warning = "No arm learned much, so none wins: in the best arm, accuracy went from 0 % to 0.95 %. Try"
     assert (warning in summarize_for_terminal(run)[2], warning in render_report(run, ())) == (warned, warned)
 
 
@@ -377,10 +377,8 @@ def test_note_appears_if_the_fastest_arm_ends_below_the_target(tmp_path: Path) -
     for log in folder.glob("arm-0/*/nodes/*.jsonl"):
         edit(log, lambda line: line.update(test_acc=0.4) if line.get("final") else None)
     note = describe_final_results(read_run(folder))
-    assert note.startswith(
-        "However, the final result of fast (40 %) is worse than the target, and slow has the best final "
-        "result ("
-    )
+    # The other arm has the better final result, but it ran four times as long.
+    assert note == "However, the final result of fast (40 %) is worse than the target."
     assert note in render_report(read_run(folder), ())
 
 

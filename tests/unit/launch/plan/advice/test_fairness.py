@@ -60,7 +60,7 @@ ROUNDS = STEP + "run.max_rounds = 8\n"
         ),
         (ARMS + "compute.slow_nodes = 1", 'speed: compute.slow_nodes is 0 in "A" and 1 in "B".'),
         (ARMS + "compute.jitter = 0.1", "Give all arms the same compute.jitter."),
-        (ARMS + "adversaries = {count = 1, attack = 'noise'}", 'adversaries.count is 0 in "A" and 1 in "B"'),
+        (ARMS + "adversaries = {count = 1, attack = 'noise'}", 'count is not set in "A" and 1 in "B"'),
         (ARMS + "network.stragglers = 1", 'network: network.stragglers is 0 in "A" and 1 in "B".'),
         (ARMS + "timeline = [{from_s = 1.0, latency_ms = 9.0}]", 'change in other ways in "A" than in "B"'),
         (ARMS + "data.public_samples = 8", 'data: data.public_samples is 0 in "A" and 8 in "B".'),
