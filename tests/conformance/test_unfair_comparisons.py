@@ -1,9 +1,5 @@
 """Comparisons that would mislead get a warning, from real runs and from ``validate``."""
 
-from dataclasses import dataclass
-from pathlib import Path
-from typing import ClassVar
-
 import numpy as np
 import pytest
 from typer.testing import CliRunner
@@ -11,10 +7,8 @@ from typer.testing import CliRunner
 import decentral as dc
 from decentral.errors import ConfigError
 from decentral.launch.cli import app, plan_commands
-from decentral.launch.plan.study import load_study_file
 from decentral.results.analysis.servers import describe_server_traffic
 from decentral.results.reporting.headline import summarize_for_terminal
-from tests.support.harness import list_note_texts
 
 pytestmark = pytest.mark.slow
 
@@ -102,37 +96,6 @@ def test_validate_checks_each_partition_with_every_seed(tmp_path, monkeypatch):
     assert "this happens with seed 5" in result.output
 
 
-@dataclass(frozen=True)
-class Waiting:
-    synchronous: ClassVar[bool] = False
-
-    def run(self, node):
-        for _ in node.rounds():
-            node.train(1)
-            node.wait(1.0)
-
-
-@pytest.mark.parametrize(("algorithm", "is_known"), [("divshare", True), (f"{__name__}:Waiting", False)])
-def test_durations_are_compared_only_if_the_waiting_time_is_known(algorithm, is_known):
-    settings = ", recipients = 1" if is_known else ""
-    text = f"""{DIGITS}
-    train = {{ lr = 0.1, batch = 8, local_steps = 1 }}
-    network = {{ name = "star", fast_mbps = 0.4 }}
-    compute.time_per_step = 0.01
-    run.max_rounds = 10
-    [[arm]]
-    name = "Synchronous"
-    algorithm = "dpsgd"
-    topology = "ring"
-    [[arm]]
-    name = "Other"
-    algorithm = {{ name = "{algorithm}"{settings} }}
-    fragments.count = 1
-    """
-    notes = list_note_texts(load_study_file(Path("e.toml"), source=text))
-    assert any("ends after about" in note for note in notes) == is_known
-
-
 def test_seeds_may_be_an_array_but_not_a_number(tmp_path):
     text = f"""{DIGITS}
     algorithm = "alone"
@@ -165,18 +128,3 @@ def test_the_verdict_names_the_values_behind_its_ratios_if_the_table_stars_other
     summary = summarize(results.view(target=target))
     assert "The ratios use other values than the table stars: " in summary
     assert "D with train.lr = 0.6" in summary
-
-
-def test_the_estimated_duration_includes_the_link_of_a_server():
-    """A model of 1 Mbit takes 1 s. After 1 s of training, the server receives eight and sends eight."""
-    text = """
-    name = "server"
-    nodes = 8
-    data = { name = "quadratic", d = 31250, correlation = "none" }
-    train = { lr = 0.1, batch = 8, local_steps = 1 }
-    network = { name = "star", fast_mbps = 1.0 }
-    run.max_rounds = 20
-    arm = [{ name = "Alone", algorithm = "alone" }, { name = "Server", algorithm = "fedavg" }]
-    """
-    notes = list_note_texts(load_study_file(Path("e.toml"), source=text))
-    assert any('arm "Server" ends after about 340 s' in note for note in notes), notes

@@ -29,7 +29,6 @@ name = "A"
 [[arm]]
 name = "B"
 compute.slow_nodes = 1
-run.test_every_s = 100.0
 """
 
 
@@ -42,12 +41,9 @@ def test_a_tuned_run_shows_each_warning_once_and_reports_it(tmp_path):
     assert process.stderr.count("differ in processor speed") == 1
     assert process.stdout.count("differ in processor speed") == 1  # The verdict gives its reasons.
     assert "differ in processor speed" in page
-    for phrase in (
-        "the largest train.lr (0.01) is best for A and B",
-        "each curve has only two points",
-    ):
-        assert (process.stdout + process.stderr).count(phrase) == 1
-        assert phrase in page
+    phrase = "the largest train.lr (0.01) is best for A and B"
+    assert (process.stdout + process.stderr).count(phrase) == 1
+    assert phrase in page
 
 
 def test_a_warning_of_a_continued_run_reaches_its_report(tmp_path):

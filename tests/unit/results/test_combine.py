@@ -217,12 +217,15 @@ def test_a_sweep_needs_the_same_seeds_in_all_arms(tmp_path):
 def test_keys_that_a_release_lacks_are_no_difference(tmp_path, release):
     old = unpack(release, tmp_path) / "all"
     has_old_defaults = release in ("4ed473b", "4cd385f7", "a525c882")
-    old_defaults = ["network.sd_mbps=0.5", "network.min_mbps=0.1"] if has_old_defaults else []
-    resolved = load_study_file(
-        decline_graphs(tmp_path / "all.toml"),
-        ["network.tcp=false", "arm.adpsgd.algorithm.exchanges=1", *old_defaults],
-        [2],
-    ).experiment.resolved()
+    overrides = [
+        "network.tcp=false",
+        "arm.adpsgd.algorithm.exchanges=1",
+        "arm.swarm.algorithm.steps_dist=fixed",
+    ]
+    overrides += (
+        ["network.sd_mbps=0.5", "network.min_mbps=0.1"] if has_old_defaults else ["network.sd_mbps=0.01"]
+    )
+    resolved = load_study_file(decline_graphs(tmp_path / "all.toml"), overrides, [2]).experiment.resolved()
     new = write(tmp_path / "new", seeds=(2,), resolved=resolved)
     jobs = [{"arm": arm["name"], "seed": 2, "folder": "none", "state": "waiting"} for arm in resolved["arms"]]
     (new / "manifest.json").write_text(json.dumps({"v": 1, "jobs": jobs}))
