@@ -81,7 +81,7 @@ def test_adding_centralized_training_changes_no_other_result(
     assert winners["node_avg"] == winners["avg_model"] == "ring"
     # A time in the headline has as many decimals as its column in the table.
     headline, plain = (re.sub(r"after [^;,]+ s", "", build_headline(each)) for each in (whole, without))
-    assert headline.startswith(f"{plain} Centralized training is an upper")
+    assert headline.startswith(f"{plain} Centralized training is a reference")
     assert name_rivals(whole) == "every other arm except centralized training"
     assert name_rivals(without) == "every other arm"
     for describe in (describe_traffic, describe_final_results):
