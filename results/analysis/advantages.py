@@ -69,6 +69,7 @@ def _read_dataset_checksum(run: Run, job: Job) -> str | None:
     """Return the checksum of the samples of a combined run's ``job``, without the part of its seed."""
     for source in run.sources:
         for entry in source.manifest["jobs"]:
-            if (source.folder, entry["arm"]) == job.origin and entry.get("data_fingerprint"):
-                return entry["data_fingerprint"][:8]
+            fingerprint = entry.get("data_fingerprint")
+            if fingerprint and (source.folder, entry["arm"]) == job.origin:
+                return fingerprint[:8]
     return None

@@ -190,7 +190,7 @@ def explain_advantages(arms: Sequence[Conditions], resolved: ResolvedRecord) -> 
 
 def find_other_differences(arms: Sequence[Conditions], resolved: ResolvedRecord) -> list[Difference]:
     """Return the differences that may be unintended, but prevent no win. See ``explain_advantages``."""
-    found = []
+    found: list[Difference] = []
     for group in _group_by_scenario(arms, resolved):
         found += _compare_graphs(group, resolved)
         for subject, key in (("jitter", "compute.jitter"), ("slow nodes", "compute.slow_which")):
