@@ -279,19 +279,20 @@ LR_SWEEP = '"train.lr" = [0.001, 0.05]'
 @pytest.mark.exhaustive
 def test_best_hyperparameter_is_reported_per_scenario(tmp_path: Path) -> None:
     """With noisy gradients, the smaller learning rate is better."""
-    run_folder, _ = run_cli(tmp_path, EXPERIMENT.replace(LR_SWEEP, f'{LR_SWEEP}\n"data.noise" = [0.1, 30.0]'))
+    sweep = '"train.lr" = [0.05, 0.5]\n"data.noise" = [0.1, 2.0]'
+    run_folder, _ = run_cli(tmp_path, EXPERIMENT.replace(LR_SWEEP, sweep))
     results = read_run(run_folder)
     assert build_headline(results) == (
-        "At data.noise = 0.1, the final distance is best with train.lr = 0.05 for every arm. "
-        "At data.noise = 30.0, the final distance is best with train.lr = 0.001 for every arm."
+        "At data.noise = 0.1, the final distance is best with train.lr = 0.5 for every arm. "
+        "At data.noise = 2.0, the final distance is best with train.lr = 0.05 for every arm."
     )
     sweep_section = build_sweep_section(results)
     assert sweep_section is not None
     marked = {
         (row[0].text, row[1].text, at) for row in sweep_section.table.rows for at in (2, 3) if row[at].look
     }
-    assert marked >= {(arm, lr, at) for arm in ("Mosaic", "D-PSGD") for lr, at in (("0.05", 2), ("0.001", 3))}
-    assert "the largest train.lr (0.05) is best for Mosaic at data.noise = 0.1" in (
+    assert marked >= {(arm, lr, at) for arm in ("Mosaic", "D-PSGD") for lr, at in (("0.5", 2), ("0.05", 3))}
+    assert "the largest train.lr (0.5) is best for Mosaic at data.noise = 0.1" in (
         " ".join(describe_boundary_optima(results))
     )
     assert not any("data.noise that was tried" in note for note in describe_boundary_optima(results))
