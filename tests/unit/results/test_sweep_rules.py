@@ -178,6 +178,14 @@ def test_explanation_names_the_arms_whose_best_values_may_be_due_to_chance(
     assert doubted in explanation
 
 
+def test_a_tied_value_with_an_advantage_is_not_marked(make_sweep, monkeypatch):
+    monkeypatch.setattr(sweeps, "may_beat", lambda run, arm, rivals, column: arm != "b")
+    run = make_sweep(RATES, ("x", [1], [2, 2, 2]), ("x", [2], [2, 2, 2]), stopped=True)
+    _, (row,), text = headline.summarize_for_terminal(run)
+    assert [cell.endswith(" *") for cell in row[1:]] == [True, False]
+    assert "marks them all" not in text
+
+
 def test_terminal_marks_the_best_value_and_warns_about_the_edge_of_the_grid(make_sweep):
     run = make_sweep(RATES, ("x", [1], around(0.3)), ("x", [2], around(0.6)), significant="b")
     _, rows, text = headline.summarize_for_terminal(run)
