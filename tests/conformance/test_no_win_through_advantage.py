@@ -1,15 +1,12 @@
 """In random experiments, no arm beats another through an advantage, and the verdict gives the reason.
 
 The oracle knows only the values that it has drawn, and the times at which the nodes' logs end. It reads the
-wins from the terminal's summary, the table for a paper and the map. To check more experiments, run:
-
-    DECENTRAL_EXPERIMENTS=500 pytest tests/conformance/test_no_win_through_advantage.py
+wins from the terminal's summary, the table for a paper and the map.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import random
 import re
 from itertools import permutations, product
@@ -17,9 +14,9 @@ from statistics import fmean
 
 import pytest
 
-import decentral as dc
 from decentral.results.analysis.rankings import find_map_entries, list_cells, rank_cell
 from decentral.results.reporting.headline import summarize_for_terminal
+from tests.support.drawn_files import list_seeds, run_experiment
 
 pytestmark = pytest.mark.slow
 
@@ -78,22 +75,6 @@ def draw_experiment(rng):
             if key not in sweep and rng.random() < (0.35 if key in HYPERPARAMETERS else 0.06):
                 arms[name][key] = rng.choice(values)
     return top, arms, sweep
-
-
-def format_value(value):
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{key} = {format_value(each)}" for key, each in value.items()) + "}"
-    return f"[{', '.join(map(format_value, value))}]" if isinstance(value, list) else json.dumps(value)
-
-
-def format_experiment(top, arms, sweep):
-    tables = [("", top), ("[sweep]", {f'"{key}"': values for key, values in sweep.items()})]
-    tables += [("[[arm]]", {"name": name, **settings}) for name, settings in arms.items()]
-    lines = []
-    for heading, table in tables:
-        if table:
-            lines += [heading, *(f"{key} = {format_value(value)}" for key, value in table.items())]
-    return "\n".join(lines)
 
 
 class Oracle:
@@ -214,11 +195,10 @@ def check_map(oracle, run):
                 oracle.check(oracle.parse_name(bold.variant), plain, "bold in the map", is_final=False)
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("DECENTRAL_EXPERIMENTS", "12"))))
+@pytest.mark.parametrize("seed", list_seeds(in_ci=12))
 def test_no_arm_wins_through_an_advantage(seed, tmp_path):
     top, arms, sweep = draw_experiment(random.Random(seed))
-    (tmp_path / "law.toml").write_text(format_experiment(top, arms, sweep), encoding="utf-8")
-    results = dc.run(tmp_path / "law.toml", out=tmp_path / "runs", executor="inline", report=False)
+    results = run_experiment(tmp_path, top, arms, sweep)
     oracle = Oracle(results.folder, top, arms, sweep)
     is_stopped = bool(results.logs.stopped_jobs)
     headings, rows, text = summarize_for_terminal(results.logs)
