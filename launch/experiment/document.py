@@ -188,6 +188,8 @@ def format_validation_error(
         else:
             value = None if kind == "missing" else value
             expectation, advice = _format_expectation(detail), _suggest_fix(detail, key, fields)
+            if kind == "missing" and owner:  # The line is not valid beside the component's name.
+                advice = f'in the table {prefix} = {{ name = "...", ... }}, {advice}'
         got_list[key] = got_list.get(key, True) and _is_list_for_one_value(key, detail)
         _, texts, previous_advice = problems_by_key.setdefault(key, (value, [], advice))
         if expectation not in texts:  # each member of a union reports its own error

@@ -8,9 +8,10 @@ from functools import lru_cache
 
 from decentral.results.analysis.compare import NO_EVALUATION, STOPPED, compare_arms
 from decentral.results.analysis.learning_gains import find_arms_without_learning
+from decentral.results.analysis.metrics import select_last_counters
 from decentral.results.analysis.target_times import TARGET_BOUNDS
 from decentral.results.reading.arm_conditions import Conditions, has_advantage
-from decentral.results.reading.run_data import Job, Run
+from decentral.results.reading.run_data import JOB, Job, Run
 from decentral.results.reading.scenarios import tunes_concurrency
 
 
@@ -44,6 +45,7 @@ def read_conditions(run: Run) -> Mapping[str, Conditions]:
         if job.seed == seed or job.arm not in jobs:
             jobs[job.arm] = job
     durations_s = _find_durations(run) if jobs else {}
+    idle_fractions = _find_idle_fractions(run) if jobs else {}
     is_tuned = any(tunes_concurrency(each.resolved) for each in run.sources or [run])
     return {
         arm: Conditions(
@@ -53,6 +55,7 @@ def read_conditions(run: Run) -> Mapping[str, Conditions]:
             durations_s.get(arm),
             is_tuned,
             _read_dataset_checksum(run, job),
+            idle_fractions.get(arm, 0.0),
         )
         for arm, job in jobs.items()
     }
@@ -63,6 +66,19 @@ def _find_durations(run: Run) -> dict[str, float]:
     table = compare_arms(run)
     table = table[~table["basis"].isin([NO_EVALUATION, STOPPED]) & table["time_s"].notna()]
     return dict(zip(table["arm"], table["time_s"], strict=True))
+
+
+def _find_idle_fractions(run: Run) -> dict[str, float]:
+    """Return each arm's ``Conditions.idle_fraction``. The clients of an evaluated server never count."""
+    asked = {job.arm: job.asked_rounds for job in run.jobs if job.asked_rounds and not job.evaluates_server}
+    nodes = select_last_counters(run)
+    if not asked or nodes.empty:
+        return {}
+    arms = nodes["arm"].astype(str)
+    job_s = nodes.groupby(JOB, observed=True)["time_s"].transform("max")
+    has_finished = nodes["round"] == arms.map(asked)
+    idle = (1 - nodes["time_s"] / job_s).where(has_finished, 0.0)
+    return {str(arm): float(fraction) for arm, fraction in idle.groupby(arms).mean().items()}
 
 
 def _read_dataset_checksum(run: Run, job: Job) -> str | None:

@@ -5,6 +5,9 @@ from __future__ import annotations
 from math import inf, isclose
 from typing import Any
 
+import pandas as pd
+
+from decentral.errors import format_number
 from decentral.results.reading.run_data import JOB, Job, Run
 from decentral.results.reading.scenarios import map_base_arms
 
@@ -14,6 +17,8 @@ _LINKS = {
     "server_latency_ms": ("a latency", "ms"),
 }
 """The name and the unit of each setting of a server's link."""
+_LINK_TOLERANCE = 0.1
+"""The relative difference up to which two links count as equal. The fastest node differs between seeds."""
 
 
 def describe_server_model(run: Run) -> str:
@@ -26,49 +31,62 @@ def describe_server_model(run: Run) -> str:
 
 
 def describe_server_links(run: Run) -> list[str]:
-    """Return a sentence for each setting that gives a server another link than a fast node has.
+    """Return a sentence for each property in which a server's link differs from the link of a fast node.
 
     Such a link matters only if the run also ranks an arm without a server.
     """
     headers = run.network.headers
     if run.is_untrained or all("server" in header for header in headers.values()):
         return []
-    settings = run.settings
     bases = map_base_arms(run.resolved)
     links: dict[tuple[str, str], list[tuple[float, float]]] = {}
     for job in run.jobs:
-        algorithm = settings.get(job.arm, {}).get("algorithm", {}).get("settings", {})
-        for key in _LINKS:
-            if isinstance(value := algorithm.get(key), int | float) and (job.arm, job.seed) in headers:
-                fast = _find_fast_link(run, job, key)
-                if not isclose(value, fast):
-                    links.setdefault((bases.get(job.arm, job.arm), key), []).append((value, fast))
+        if "server" in headers.get((job.arm, job.seed), {}) and job.arm not in run.centralized_arms:
+            for key, values in _find_unequal_links(run, job).items():
+                links.setdefault((bases.get(job.arm, job.arm), key), []).append(values)
     sentences = []
     for (arm, key), pairs in links.items():
         name, unit = _LINKS[key]
-        server, node = (_format_span(values, unit) for values in zip(*pairs, strict=True))
+        servers, nodes = zip(*pairs, strict=True)
+        is_removable = key == "server_latency_ms" or min(nodes) == inf
+        advice = f"remove algorithm.{key}" if is_removable else f"set algorithm.{key} = {min(nodes):.3g}"
         sentences.append(
-            f'The server of "{arm}" has {name} of {server}, whereas a fast node has {node}. For equal links, '
-            f"remove algorithm.{key}."
+            f'The server of "{arm}" has {name} of {_format_span(servers, unit)}, whereas a fast node has '
+            f"{_format_span(nodes, unit)}. For equal links, {advice}."
         )
     return sentences
 
 
-def _find_fast_link(run: Run, job: Job, key: str) -> float:
-    """Return the value that the server's setting ``key`` has for the best link of a node in ``job``."""
+def _find_unequal_links(run: Run, job: Job) -> dict[str, tuple[float, float]]:
+    """Return the server's and the best node's value of each key in which their links differ."""
     header = run.network.headers[job.arm, job.seed]
-    if key == "server_latency_ms":
-        return float(1000 * header.get("latency_s", [0.0])[0])
-    uplinks = run.network.uplinks
-    uplinks = uplinks[(uplinks["arm"] == job.arm) & (uplinks["seed"] == job.seed)]
-    rates_bps = uplinks["rate_bps" if key == "server_upload_mbps" else "downlink_bps"].fillna(inf)
-    return float(min(max(rates_bps, default=inf), header.get("pair_bps", [inf])[-1]) / 1e6)
+    settings = run.settings.get(job.arm, {}).get("algorithm", {}).get("settings", {})
+    pair_mbps = header.get("pair_bps", [inf])[-1] / 1e6
+    upload_mbps = _find_best_mbps(run.network.uplinks, job, "mean_upload_bps", "rate_bps")
+    download_mbps = _find_best_mbps(run.network.uplinks, job, "mean_download_bps", "downlink_bps")
+    fast = {
+        "server_upload_mbps": min(upload_mbps, pair_mbps),
+        "server_download_mbps": min(download_mbps, pair_mbps),
+        "server_latency_ms": 1000 * header.get("latency_s", [0.0])[0],
+    }
+    links = {key: (settings[key], fast[key]) for key in _LINKS if isinstance(settings.get(key), int | float)}
+    server_mbps = _find_best_mbps(run.network.servers, job, "mean_upload_bps", "rate_bps")
+    if job.complete and server_mbps > upload_mbps:  # Neither stragglers nor a timeline slow down a server.
+        links.setdefault("server_upload_mbps", (server_mbps, upload_mbps))
+    return {key: values for key, values in links.items() if not isclose(*values, rel_tol=_LINK_TOLERANCE)}
+
+
+def _find_best_mbps(links: pd.DataFrame, job: Job, mean: str, initial: str) -> float:
+    """Return the highest bandwidth of the job's ``links`` in the column ``mean``, which older logs lack."""
+    links = links[(links["arm"] == job.arm) & (links["seed"] == job.seed)]
+    rates_bps = links[mean].fillna(links[initial]).fillna(inf)
+    return float(max(rates_bps, default=inf) / 1e6)
 
 
 def _format_span(values: tuple[float, ...], unit: str) -> str:
     if min(values) == inf:
         return "no limit"
-    ends = dict.fromkeys(f"{value:g}" for value in (min(values), max(values)))
+    ends = dict.fromkeys(format_number(value) for value in (min(values), max(values)))
     return f"{' to '.join(ends)} {unit}"
 
 

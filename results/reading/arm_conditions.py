@@ -36,6 +36,7 @@ _KEYS = {
     "network": ("network.", "mobility.", *SERVER_LINK_KEYS),
     "adversaries": ("adversaries.",),
     "data": ("nodes", "data.", "evaluate.split", "evaluate.scope", "evaluate.samples"),
+    "initial models": ("run.init",),
 }
 """The prefixes of the settings that must be equal, by what they describe."""
 _PACKET_KEYS = {
@@ -79,6 +80,7 @@ class Conditions:
         duration_s: the mean duration of the arm's jobs, or None if it is unknown or has no final result.
         tunes_concurrency: whether the experiment varies ``network.concurrency`` as a hyperparameter.
         dataset_checksum: a checksum of the samples, if the arms come from several runs.
+        idle_fraction: the mean fraction of a job for which a node idled after ``run.max_rounds`` rounds.
     """
 
     settings: Mapping[str, Any]
@@ -87,6 +89,7 @@ class Conditions:
     duration_s: float | None = None
     tunes_concurrency: bool = False
     dataset_checksum: str | None = None
+    idle_fraction: float = 0.0
 
     @cached_property
     def values(self) -> dict[str, Any]:
@@ -298,6 +301,24 @@ def _explain_durations(arms: Sequence[Conditions]) -> Difference:
     )
 
 
+def _idled_less(arm: Conditions, rival: Conditions) -> bool:
+    """Return whether the nodes of ``rival`` were active for a clearly smaller part of their job."""
+    return 1 - arm.idle_fraction > (1 + _TIME_TOLERANCE) * (1 - rival.idle_fraction)
+
+
+def _explain_idling(arms: Sequence[Conditions]) -> Difference:
+    ordered = sorted(arms, key=lambda arm: arm.idle_fraction, reverse=True)
+    values = _list_values(ordered, lambda arm: f"{100 * arm.idle_fraction:.0f} % of the job")
+    limit_s = format_number(max(arm.duration_s or 0.0 for arm in arms))
+    line = f"run.time_limit_s = {limit_s}" if all(arm.duration_s for arm in arms) else "run.time_limit_s"
+    return Difference(
+        "idle time",
+        f"after its last round, a node idles on average for {values}",
+        f"For a fair comparison, give all arms {line} in place of run.max_rounds.",
+        "No arm beats an arm whose nodes idled clearly longer.",
+    )
+
+
 def _list_unequal_keys(subject: str, arm: Conditions, rival: Conditions) -> list[str]:
     """Return the keys of ``subject`` in which the arms differ.
 
@@ -404,6 +425,7 @@ _RULES = (
     _Rule(_differ_in_timeline, _explain_timelines),
     _Rule(_differ_in_samples, _explain_samples),
     _Rule(_ran_longer, _explain_durations, is_only_final=True),
+    _Rule(_idled_less, _explain_idling),
 )
 
 

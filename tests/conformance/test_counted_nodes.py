@@ -30,6 +30,7 @@ TIMELINE = [
     {"nodes": [3], "until_s": LIMIT_S, "away": True},
 ]
 PERIODS = {0: (0, 2.5), 1: (7, inf), 2: (0, inf), 4: (0, inf), 5: (0, inf)}
+PRESENT = {"nodes": "present"}
 DIVSHARE = {"algorithm": {"name": "divshare", "recipients": 3}, "fragments": {"count": 2}}
 
 
@@ -129,7 +130,9 @@ def test_departure_changes_the_mean_of_a_blocked_synchronous_arm(tmp_path: Path)
 def test_the_mean_starts_with_the_first_join_and_keeps_all_nodes_if_all_leave(tmp_path: Path) -> None:
     timeline = [{"until_s": 3.0, "away": True}, {"from_s": 9.0, "away": True}]
     timeline.append({"nodes": [0], "from_s": 5.0, "away": True})
-    empty = run_experiment(tmp_path, timeline, target=1e-9, run={"stop_at_target": True}, **DIVSHARE)
+    empty = run_experiment(
+        tmp_path, timeline, target=1e-9, run={"stop_at_target": True}, evaluate=PRESENT, **DIVSHARE
+    )
     rows = aggregate_by_time(empty.logs).set_index("time_s")
     assert rows["node_avg"].dropna().index[0] == 4
     assert rows["node_avg"][6] == pytest.approx(compute_mean(empty, 6, dict.fromkeys(range(1, 6), (3, 9))))
@@ -192,7 +195,7 @@ def find_time_s(results: Any, periods: dict[int, Any], target: float) -> float:
 
 
 def test_a_key_and_a_view_count_all_nodes(tmp_path: Path) -> None:
-    present = run_experiment(tmp_path, LATE_MAJORITY, **DIVSHARE)
+    present = run_experiment(tmp_path, LATE_MAJORITY, evaluate=PRESENT, **DIVSHARE)
     target = compute_mean(present, 16, EVERY_NODE) + 1e-9
     early_s = find_time_s(present, {4: (0, inf), 5: (0, inf)}, target)
     late_s = find_time_s(present, EVERY_NODE, target)
@@ -203,7 +206,7 @@ def test_a_key_and_a_view_count_all_nodes(tmp_path: Path) -> None:
     run = partial(run_experiment, tmp_path, LATE_MAJORITY, target=target, **DIVSHARE)
     for counted in (
         present.view(nodes="all"),
-        run(evaluate={"nodes": "all"}),
+        run(),
         run(evaluate={"nodes": "all"}, run={"stop_at_target": True}),
     ):
         assert counted.summary["time_to_target"].item() == late_s

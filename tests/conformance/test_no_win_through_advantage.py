@@ -88,10 +88,17 @@ class Oracle:
             for values in product(*sweep.values())
         }
         self.ends_s = {variant: [] for variant in self.settings}
+        self.active = {variant: [] for variant in self.settings}
         for job in json.loads((folder / "manifest.json").read_text(encoding="utf-8"))["jobs"]:
             logs = (folder / job["folder"] / "nodes").glob("*.jsonl")
             ends = [json.loads(log.read_text(encoding="utf-8").splitlines()[-1]) for log in logs]
-            self.ends_s[self.parse_name(job["arm"])].append(max(end["time_s"] for end in ends))
+            variant = self.parse_name(job["arm"])
+            job_s = max(end["time_s"] for end in ends)
+            self.ends_s[variant].append(job_s)
+            has_server = self.settings[variant]["algorithm"] == "fedavg"
+            for end in ends:
+                is_idle = end["round"] == self.settings[variant].get("run.max_rounds") and not has_server
+                self.active[variant].append(end["time_s"] / job_s if is_idle else 1)
 
     def parse_name(self, name):
         """Return the variant with a name such as ``A lr=0.3 rows=128``."""
@@ -129,6 +136,8 @@ class Oracle:
             return "processors"
         if is_final and fmean(self.ends_s[variant]) > 1.1001 * fmean(self.ends_s[rival]):
             return "time"
+        if fmean(self.active[variant]) > 1.1 * fmean(self.active[rival]):
+            return "idle nodes"
         return None
 
     def check(self, variant, rivals, claim, *, is_final):

@@ -82,6 +82,38 @@ def test_a_server_with_its_own_link_can_win(network, tmp_path):
     assert_shown_everywhere(results, "has an upload bandwidth of 100 Mbit/s, whereas a fast node has")
 
 
+@pytest.mark.parametrize(
+    "lines",
+    [
+        'network = { name = "star", fast_mbps = 1.0 }\ntimeline = [{ rate_mbps = 0.2 }]\n',
+        'network = { name = "star", fast_mbps = 1.0, stragglers = 4, sd_mbps = 0.0 }\n',
+    ],
+)
+def test_the_default_link_of_a_server_is_named_if_all_nodes_are_slower(lines, tmp_path):
+    text = LIMIT + lines + ARMS + 'algorithm.name = "fedavg"\n'
+    verdict = read_verdict(run(tmp_path / "default", text))
+    assert "of 1 Mbit/s, whereas a fast node has 0.2 Mbit/s" in verdict
+    line = "algorithm.server_upload_mbps = 0.2"
+    assert f"For equal links, set {line}." in verdict
+    assert "For equal links" not in read_verdict(run(tmp_path / "equal", text + line))
+
+
+def test_no_arm_beats_a_rival_whose_nodes_idled_after_their_last_round(tmp_path):
+    """Both arms take 12 s, but three of the four nodes of SWIFT have finished after 4 s."""
+    timeline = "timeline = [{ from_s = 1.5, until_s = 9.5, nodes = [0], away = true }]\n"
+    results = run(tmp_path, "run.max_rounds = 4\n" + timeline + ARMS + 'algorithm = "swift"')
+    assert results.summary["node_avg"]["A"] < results.summary["node_avg"]["B"]
+    assert find_final_winner(results) is None
+    assert_shown_everywhere(results, 'a node idles on average for 50 % of the job in "B"')
+    assert "run.time_limit_s = 12 in place of run.max_rounds" in read_verdict(results)
+
+
+def test_arms_with_different_initial_models_do_not_beat_each_other(tmp_path):
+    results = run(tmp_path, LIMIT + ARMS + 'run.init = "independent"\ntrain.lr = 0.5')
+    assert find_final_winner(results) is None
+    assert 'give all arms run.init = "common"' in read_verdict(results)
+
+
 @pytest.mark.parametrize(("algorithm", "until_s"), [("fedavg", 7.5), ("dpsgd", 7.5), ("dpsgd", 3.0)])
 def test_the_verdict_names_a_long_wait_for_an_offline_node(algorithm, until_s, tmp_path):
     timeline = f"timeline = [{{ from_s = 1.5, until_s = {until_s}, nodes = [0], away = true }}]\n"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from decentral.errors import ConfigError, format_number, format_problem, merge_arm_problems
+from decentral.errors import ConfigError, format_number, format_problem, format_toml_value, merge_arm_problems
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.plan.estimates.durations import estimate_round_s
@@ -58,7 +58,7 @@ def _describe_departure(job: JobSpec, time_s: float, node: int) -> str:
     )
     waiting_job = replace(job, world=replace(job.world, synchronous=True))  # The estimate then has transfers.
     round_s = estimate_round_s(waiting_job) or 1.0  # A measured compute time is not known yet.
-    advice = (
-        f"add for example algorithm.deadline_s = {format_number(_DEADLINE_ROUNDS * round_s, 2)} to this arm"
-    )
+    deadline_s = format_number(_DEADLINE_ROUNDS * round_s, 2)
+    name = format_toml_value(job.arm.algorithm.name)
+    advice = f"add this key in this arm, as in algorithm = {{ name = {name}, deadline_s = {deadline_s} }}"
     return format_problem("algorithm.deadline_s", None, problem, advice)

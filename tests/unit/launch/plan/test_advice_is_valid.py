@@ -19,7 +19,7 @@ train.batch = 8
 """
 TIMED = TASK + "run.time_limit_s = 60.0\n"
 PLAIN = TIMED + "train.local_steps = 8\n"
-ASSIGNMENT = re.compile(r"\b([a-z_.]+) = (\"\w+\"|true|false|\d[\d.e-]*\d|\d)")
+ASSIGNMENT = re.compile(r"\b([a-z_.]+) = (\{.*\}|\"\w+\"|true|false|\d[\d.e-]*\d|\d)")
 
 
 def list_arms(*algorithms):
@@ -50,7 +50,7 @@ REFUSALS = {
         "network.tcp",
     ),
     "unequal matched times": (PLAIN + MATCHED + list_arms("swift", "swarm"), "compute.recipients"),
-    "departed client": (PLAIN + DEPARTURE + list_arms("swift", "fedavg"), "algorithm.deadline_s"),
+    "departed client": (PLAIN + DEPARTURE + list_arms("swift", "fedavg"), "algorithm"),
     "idle nodes": (TASK + UNEQUAL_NODES + FIRST_ARMS, "run.time_limit_s"),
     "graph that is not bipartite": (
         PLAIN + 'topology = "regular"\n' + list_arms("swift", "adpsgd"),
@@ -82,7 +82,7 @@ def test_each_line_that_a_refusal_prints_makes_the_file_valid(text, key, tmp_pat
         line = f"{name} = {value}\n"
         kept = re.sub("run.max_rounds.*\n", "", text) if "replace run.max_rounds" in problem.advice else text
         if "this arm" in problem.advice:  # Each file has that arm last.
-            kept = re.sub(r'algorithm = ("\w+"\n)$', r"algorithm.name = \1", kept)
+            kept = re.sub(f"{name} = .*\n$", "", kept)
             assert load(tmp_path, kept + line).jobs
         else:
             assert load(tmp_path, line + kept).jobs
@@ -110,7 +110,7 @@ def test_a_missing_key_of_an_existing_table_is_advised_for_that_table(tmp_path):
 
 def test_independent_problems_are_reported_together(tmp_path):
     top = TIMED + DEPARTURE + 'topology = "ring"\nsweep."train.local_steps" = [1, 8]\n'
-    problems = read_problems(tmp_path, top + list_arms("swift", "adpsgd", "fedavg"))
+    problems = read_problems(tmp_path, top + list_arms("swift", "divshare", "fedavg"))
 
     assert {problem.key for problem in problems} == {
         "topology",
