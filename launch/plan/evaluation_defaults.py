@@ -23,6 +23,7 @@ from decentral.launch.plan.compose import (
 from decentral.launch.trainers.sample_selection import partition_samples, select_evaluation_samples
 from decentral.network.formats.timeline_files import read_timeline_file
 from decentral.seeding import Seeds
+from decentral.training.interfaces import LoadedTask
 
 EVALUATIONS_PER_JOB = 20
 """The number of evaluations per job that locate the time to a target well enough to compare arms."""
@@ -123,6 +124,8 @@ def _is_cheap(job: JobSpec, interval_ns: int, cache: SharedCache) -> bool:
 def _count_evaluated_samples(training: TrainingSpec, cache: SharedCache) -> float:
     """Return the mean number of samples on which a node is evaluated during a job. This reads the data."""
     loaded = cache(training.task.load, "loaded", training.task_key)
+    if not isinstance(loaded, LoadedTask):  # The checks of the data report this.
+        return inf
     shards = partition_samples(training, loaded) if training.evaluate.scope == "local" else [None]
     selections = [select_evaluation_samples(training, loaded, shard) for shard in shards]
     return fmean(loaded.rows(split) if indices is None else indices.size for split, indices in selections)

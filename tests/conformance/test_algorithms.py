@@ -95,7 +95,7 @@ def test_run_is_reproducible_and_fully_logged(name: str, tmp_path: Path) -> None
         rounds = [line for line in lines if line["event"] == "round"]
         assert [line["round"] for line in rounds] == [1, 2, 3, 4, 5]
         assert not synchronous or {line["staleness"] for line in rounds} <= {None, 0}
-        if name != "teleportation":  # there, the round of an inactive node ends immediately
+        if name not in ("teleportation", "swarm"):  # Their rounds differ in length.
             ends_s = [k * (1.0 + waits_s) for k in range(1, 6)]
             assert [line["time_s"] for line in rounds] == pytest.approx(ends_s)
         *curve, last = [line for line in lines if line["event"] == "evaluation"]

@@ -56,6 +56,8 @@ def load_arm(features, folder, *, server):
         "departures": "timeline = [{ from_s = 0.15, nodes = [1], away = true }]",
     }
     lines += [line for name, line in optional.items() if name in features]
+    if server and "departures" in features and "deadline" not in features:
+        lines.append("algorithm.deadline_s = 30.0")  # The key is required, but this deadline never passes.
     folder.mkdir()
     (folder / "pair.toml").write_text("\n".join(lines))
     study = load_study_file(folder / "pair.toml", ())

@@ -66,7 +66,7 @@ def test_planning_ten_thousand_nodes_takes_less_than_a_byte_per_pair() -> None:
     def plan(nodes: int) -> int:
         network = {"name": "star", "settings": {"stragglers": nodes // 2, "sd_mbps": 0, "tcp": True}}
         tables = {"network": network, "compute": {"time_per_round": "match_comm"}, **UNTRAINED}
-        job = compose_job(make_algorithm_arm("divshare", nodes=nodes, **tables), 1)
+        job = compose_job(make_algorithm_arm("divshare", {"recipients": 6}, nodes=nodes, **tables), 1)
         assert "latency 2 ms" in describe_networks([job])[0]
         assert not check_inline_jobs([job], {"nofile_hard": 4096})
         return job.world.compute.nominal_ns

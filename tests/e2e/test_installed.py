@@ -172,7 +172,7 @@ def test_installed_wheel_gives_the_results_of_the_checkout(tmp_path: Path) -> No
     experiment.write_text(EXPERIMENT, encoding="utf-8")
     options = ("--seeds", "1", "--set", "run.max_rounds=4", "--executor", "processes")
     user.run("decentral", "run", "my.toml", *options)
-    (run,) = user.folder.glob("results/runs/one-minute-*")
+    (run,) = user.folder.glob("results/runs/my-*")
     assert (run / "report.html").stat().st_size > 10_000
 
     expected = dc.run(
@@ -224,7 +224,7 @@ def test_installed_copy_works_with_the_lowest_versions(user: Environment) -> Non
 def check_readme_experiment_runs_and_writes_a_report(user: Environment) -> None:
     output = user.run("decentral", "run", "my.toml", "--seeds", "1", "--set", "run.max_rounds=8")
     assert "reached 70 % accuracy" in output
-    (run,) = user.folder.glob("results/runs/one-minute-*")
+    (run,) = user.folder.glob("results/runs/my-*")
     assert (run / "report.html").stat().st_size > 10_000
     assert json.loads((run / "manifest.json").read_text())["git"]["commit"]
     assert "done at" in user.run("decentral", "status", run.name)

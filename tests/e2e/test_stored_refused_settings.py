@@ -75,7 +75,6 @@ def test_no_refusal_applies_to_a_stored_run(tmp_path, monkeypatch):
     for name, text in files.items():
         (tmp_path / name).write_text(text, encoding="utf-8")
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(study, "find_missing_fragment_count", lambda arm: ())
         earlier_release.setattr(study, "check_misleading_settings", lambda arms, jobs: None)
         with pytest.raises(ConfigError, match="inline job share the global variable STARTED"):
             dc.run("e.toml", out=tmp_path, executor="inline", report=False)
@@ -83,8 +82,7 @@ def test_no_refusal_applies_to_a_stored_run(tmp_path, monkeypatch):
         run = dc.run("e.toml", out=tmp_path, executor="inline", report=False).folder
     model = dc.read(run).models("mosaic", 1)[0]
 
-    assert "fragments.count = (not set)" in call("validate", "e.toml", code=2)
-    refusals = call("validate", "e.toml", "--set", "fragments.count=1", code=2)
+    refusals = call("validate", "e.toml", code=2)
     for text in ("run.merge_at_end", "use_weights", "fork_rng", "train_unaugmented"):
         assert text in refusals
 

@@ -162,7 +162,6 @@ MISTAKES = [
     make_override_mistake(
         "local steps and epochs", "train={local_steps = 1, full_epochs = 2}", "train.full_epochs", "2"
     ),
-    Mistake("neither local steps nor epochs", "train.local_steps", "(not set)", old="local_steps = 8"),
     make_override_mistake("repeated seeds", "seeds=[1, 2, 1]"),
     make_override_mistake("accuracy above one", "target=2", step="use for example 0.8"),
     Mistake(
@@ -175,12 +174,6 @@ MISTAKES = [
     # arm names
     Mistake("arm name with a line break", "arm.name", r'"a\nb"', old='"second"', new=r'"a\nb"'),
     Mistake("two arms of one name", "arm.name", '"first"', old='"second"', new='"first"'),
-    Mistake("arm without name", "arm.name", "(not set)", old='name = "second"'),
-    # missing keys
-    Mistake("no name", "name", "(not set)", old='name = "base"'),
-    Mistake("no run table", "run", "(not set)", old=r"\[run\]\nmax_rounds = 60", step="max_rounds"),
-    Mistake("no degree key", "topology.degree", "(not set)", old=", degree = 4"),
-    Mistake("part without name", "topology.name", "(not set)", old='name = "regular", ', step="name = "),
     # components
     make_override_mistake(
         "unknown algorithm", 'algorithm="mosiac"', "algorithm.name", step="did you mean mosaic?"
@@ -228,7 +221,6 @@ MISTAKES = [
         "latency_ms has 4 entries instead of 4 x 4",
     ),
     # stop conditions and compute time
-    Mistake("neither rounds nor a time limit", "run.max_rounds", "(not set)", old="max_rounds = 60"),
     make_override_mistake("time limit before the first round ends", "run.time_limit_s=0.5", step="longer"),
     make_override_mistake("unknown time per round", 'compute.time_per_round="match_com"', step="match_comm"),
     make_override_mistake(
@@ -245,13 +237,6 @@ MISTAKES = [
     ),
     make_override_mistake("more slow nodes than nodes", "compute.slow_nodes=17", step="at most 16"),
     # algorithms and what they need
-    Mistake(
-        "no graph",
-        "topology",
-        "(not set)",
-        old=r"topology = \{.*?\}\n",
-        step='topology = { name = "regular"',
-    ),
     make_override_mistake(
         "a graph that no arm can use",
         f"algorithm={COMPONENTS_MODULE}:Rumor",
@@ -294,7 +279,7 @@ MISTAKES = [
             "compute.time_per_round=match_comm",
         ),
         old=r"topology = \{.*?\}\n",
-        step="recipients = 6",
+        step="recipients = 4",
     ),
     # the file and the flags
     Mistake("no TOML", "experiment", "line 3", old="nodes = 16", new="nodes 16", step="correct that line"),

@@ -27,7 +27,7 @@ _TABLES: dict[str, dict[str, list[Any]]] = {
         "outer_momentum": [0.2], "overlap": [True], "period_s": [0.7, 1.0], "pings": [1, 2],
         "queue": ["backlog", "flush"], "recipients": [2, 3], "request_timeout_s": [1.5], "resample": [True],
         "roles": ["parity"], "server_download_mbps": [0.003], "server_latency_ms": [170.0],
-        "server_upload_mbps": [0.02], "share": [0.3], "shares": [[0.3, 0.6]], "steps_dist": ["geometric"],
+        "server_upload_mbps": [0.02], "share": [0.3], "shares": [[0.3, 0.6]], "steps_dist": ["fixed"],
         "timeout_s": [0.2, 0.9], "weights": ["equal", "samples", "mh"], "clients": [2], "deadline_s": [2.5],
     },
     "topology.": {
@@ -90,7 +90,7 @@ NOT_GENERATED = {
     "tune.per_scenario tune.criterion",
     "needs an input file": "topology:edges data.partition:file network:file network:kollaps mobility:trace "
     "timeline.path timeline.time_factor",
-    "is converted to a time per round before a job starts": "compute.time_per_step",
+    "is converted to a time per round before a job starts": "compute.time_per_step compute.time_per_sample",
     "needs a dataset with client IDs": "data.partition:by_group",
     "depends on wall-clock time": "network:real run.clock run.liveness_timeout_s checkpoint.every_s "
     "checkpoint.auto_every_s",

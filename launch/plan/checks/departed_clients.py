@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
+from decentral import NS_PER_S
 from decentral.errors import ConfigError, format_number, format_problem, format_toml_value, merge_arm_problems
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.job_spec import JobSpec
-from decentral.launch.plan.estimates.durations import estimate_round_s
 from decentral.launch.plan.servers import read_fedavg_settings
 from decentral.nodes.fedavg import FedAvg
 
@@ -56,9 +55,20 @@ def _describe_departure(job: JobSpec, time_s: float, node: int) -> str:
         f"node {node} leaves after {time_s:g} s and does not return before the time limit, so the server "
         "would wait for it until the end"
     )
-    waiting_job = replace(job, world=replace(job.world, synchronous=True))  # The estimate then has transfers.
-    round_s = estimate_round_s(waiting_job) or 1.0  # A measured compute time is not known yet.
-    deadline_s = format_number(_DEADLINE_ROUNDS * round_s, 2)
+    deadline_s = format_number(_DEADLINE_ROUNDS * _estimate_full_round_s(job), 2)
     name = format_toml_value(job.arm.algorithm.name)
     advice = f"add this key in this arm, as in algorithm = {{ name = {name}, deadline_s = {deadline_s} }}"
     return format_problem("algorithm.deadline_s", None, problem, advice)
+
+
+def _estimate_full_round_s(job: JobSpec) -> float:
+    """Estimate the time in which all clients receive the model, train and return it."""
+    world = job.world
+    assert world.server is not None
+    network = world.network_with_server
+    compute_s = max(map(world.compute.nominal_duration_ns, range(world.nodes))) / NS_PER_S
+    server_bps = min(world.server.uplink_bps, world.server.downlink_bps)
+    slowest_bps = min(server_bps / world.nodes, network.uplink_bps.min(), network.downlink_bps.min())
+    _, latency_ns = network.range_over_links(network.latency_ns)
+    transfer_s = 8 * world.outline.model_bytes / slowest_bps + latency_ns / NS_PER_S
+    return float((compute_s or 1.0) + 2 * transfer_s)  # A measured compute time is not known yet.

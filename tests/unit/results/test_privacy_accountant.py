@@ -120,8 +120,9 @@ def count_updates(arm: Arm, folder: Path) -> int:
         *(
             (name, {}, 51)
             for name in built_in_components("algorithm")
-            if name not in ("fedavg", "centralized")
+            if name not in ("fedavg", "centralized", "swarm")
         ),
+        ("swarm", {"steps_dist": "fixed"}, 51),
         ("fedavg", {"weights": "equal"}, 51),
         ("dpsgd", {"overlap": True}, 3),
         ("dpsgd", {"overlap": True}, 1),

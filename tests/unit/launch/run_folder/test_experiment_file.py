@@ -7,18 +7,18 @@ from pathlib import Path
 import pytest
 
 from decentral.launch.experiment.document import built_in_experiments, read_experiment
-from decentral.launch.experiment.sweep import expand_draft
 from decentral.launch.run_folder.experiment_file import read_original_text, write_experiment_file
 from decentral.launch.run_folder.folder import RunFolder
+from tests.support.harness import expand_with_graphs
 
 
 @pytest.mark.slow
 def test_a_generated_file_gives_the_arms_of_every_built_in_experiment(tmp_path: Path) -> None:
     override = 'description="a \\"quoted\\"\\nline é"'
     for name in built_in_experiments():
-        experiment = expand_draft(read_experiment(Path(name), [override]))
+        experiment = expand_with_graphs(read_experiment(Path(name), [override]))
         write_experiment_file(RunFolder(tmp_path), experiment, {}, ["--set", override])
-        stored = expand_draft(read_experiment(tmp_path / "experiment.toml"))
+        stored = expand_with_graphs(read_experiment(tmp_path / "experiment.toml"))
         assert stored.arms == experiment.arms, name
         assert (stored.seeds, stored.target) == (experiment.seeds, experiment.target)
         assert stored.description == 'a "quoted"\nline é'
@@ -26,6 +26,6 @@ def test_a_generated_file_gives_the_arms_of_every_built_in_experiment(tmp_path: 
 
 
 def test_a_file_that_needs_nothing_else_is_kept_as_it_is(tmp_path: Path) -> None:
-    experiment = expand_draft(read_experiment(Path("default")))
+    experiment = expand_with_graphs(read_experiment(Path("default")))
     write_experiment_file(RunFolder(tmp_path), experiment, {}, ())
     assert (tmp_path / "experiment.toml").read_text() == built_in_experiments()["default"].read_text()

@@ -301,7 +301,7 @@ def test_job_is_reused_until_its_optimizer_changes(tmp_path: Path) -> None:
     experiment = tmp_path / "experiment.toml"
     experiment.write_text(
         'name = "own"\nnodes = 2\nalgorithm = "alone"\ndata = "digits"\nrun.max_rounds = 1\n'
-        'train = { lr = 0.1, local_steps = 2, optimizer = "edited_optimizer:make" }\n'
+        'train = { lr = 0.1, batch = 8, local_steps = 2, optimizer = "edited_optimizer:make" }\n'
         'sweep = { "train.batch" = [8, 4] }\n',
         encoding="utf-8",
     )

@@ -1,4 +1,4 @@
-"""What decentral says before a run about the schedule, the topology and the rounds of a custom algorithm."""
+"""What decentral says before a run about the topology and the rounds of a custom algorithm."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from decentral.errors import ConfigError
 from decentral.launch.plan.study import Study, build_study
 from decentral.launch.progress.display import Progress, format_round_range
 from tests.support.gradient_algorithms import MODULE
-from tests.support.harness import list_note_texts, write_and_load_experiment
+from tests.support.harness import write_and_load_experiment
 
 EXPERIMENT = """
 name = "notes"
@@ -20,7 +20,6 @@ data = "quadratic"
 train = { lr = 0.05, batch = 2, local_steps = 4 }
 run = { time_limit_s = 2.1 }
 """
-HALVING = "train.schedule={ name = 'ExponentialLR', gamma = 0.5 }"
 
 
 def format_arms(*algorithms: str) -> str:
@@ -33,26 +32,6 @@ def format_pattern(steps: str, name: str = f"{MODULE}:Pattern") -> str:
 
 def load(folder: Path, arms: str, *overrides: str) -> Study:
     return build_study(write_and_load_experiment(folder, EXPERIMENT + arms, *overrides))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("steps", "overrides", "expected"),
-    [
-        ("g", [HALVING], "4 times slower"),
-        ("ggggtttt", [HALVING], "2 times faster"),
-        ("ggtt", [HALVING], None),
-        ("gg", [HALVING, "train.local_steps=[1, 1, 4]"], None),
-        ("g", [HALVING, "train.schedule.every_s=1.0"], None),
-        ("g", [], None),
-    ],
-)
-def test_a_schedule_at_another_speed_gets_a_note(
-    steps: str, overrides: list[str], expected: str | None, tmp_path: Path
-) -> None:
-    study = load(tmp_path, format_arms(format_pattern(steps)), "data.name='digits'", *overrides)
-    notes = [note for note in list_note_texts(study) if "counts steps" in note]
-    assert [expected in note for note in notes] == ([] if expected is None else [True])
 
 
 def test_arms_with_a_server_ignore_only_the_top_level_topology(tmp_path: Path) -> None:
