@@ -63,9 +63,9 @@ README_MODELS = {
     "DivShare/seed-1": "15fcd0a9cfb35518",
     "DivShare/seed-2": "ba7e7089e3de64ea",
     "DivShare/seed-3": "f39303b2bd8278cc",
-    "D-PSGD/seed-1": "c37bb2919065a636",
-    "D-PSGD/seed-2": "46e23b4fd502dc1c",
-    "D-PSGD/seed-3": "4ca3eaa9c43162d8",
+    "D-PSGD/seed-1": "60f8e156d1f5e336",
+    "D-PSGD/seed-2": "f6cbb996b78b56b2",
+    "D-PSGD/seed-3": "326e65134ffd1b5a",
 }
 SWEEP_MODELS = {"D-PSGD-lr=0.05/seed-1": "73d2a62364073382", "D-PSGD-lr=0.1/seed-1": "e63060c5ef7f61b5"}
 SWEEP_ACCURACIES = ["78.76", "67.76"]

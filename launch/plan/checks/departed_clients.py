@@ -69,6 +69,6 @@ def _estimate_full_round_s(job: JobSpec) -> float:
     compute_s = max(map(world.compute.nominal_duration_ns, range(world.nodes))) / NS_PER_S
     server_bps = min(world.server.uplink_bps, world.server.downlink_bps)
     slowest_bps = min(server_bps / world.nodes, network.uplink_bps.min(), network.downlink_bps.min())
-    _, latency_ns = network.range_over_links(network.latency_ns)
+    latency_ns = max(network.range_over_links(network.latency_ns), default=0.0)
     transfer_s = 8 * world.outline.model_bytes / slowest_bps + latency_ns / NS_PER_S
     return float((compute_s or 1.0) + 2 * transfer_s)  # A measured compute time is not known yet.
