@@ -35,10 +35,13 @@ from tests.lab.lab import belongs_to_running_lab  # noqa: E402
 from tests.support import systems  # noqa: E402
 from tests.support.paths import ROOT  # noqa: E402
 from tests.support.shared_executor import processes  # noqa: E402
-from tests.support.tiers import check_exhaustive_marks  # noqa: E402
+from tests.support.tiers import pytest_pycollect_makeitem  # noqa: E402
+from tests.support.warm_python import python_servers, warm_python  # noqa: E402
 
 # Make these fixtures available to every test. tests/lab/README.md explains those for emulated hosts.
 __all__ = ["lab3", "lab10", "processes", "slurm3", "ten_hosts", "three_hosts", "three_nodes"]
+__all__ += ["python_servers", "warm_python"]
+__all__ += ["pytest_pycollect_makeitem"]  # This hook checks that CI reaches every test function.
 
 SESSION_VARIABLE = "DECENTRAL_TEST_SESSION"
 RUNS = ROOT / "results" / "runs"
@@ -92,6 +95,7 @@ def _clean_environment() -> None:
         del os.environ[name]
     os.environ.update(LANG="C.UTF-8", TERM="xterm")
     os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # Otherwise, huggingface_hub contacts the Hub even offline.
+    os.environ["WANDB_ERROR_REPORTING"] = "false"  # This turns off the telemetry of wandb.
 
 
 def _choose_temporary_root() -> str:
@@ -134,11 +138,6 @@ def processes_need_linux() -> Iterator[None]:
         if not systems.IS_LINUX:
             systems.skip_on_cluster_executor(monkeypatch)
         yield
-
-
-def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Refuse to collect a test whose ``exhaustive`` mark cancels its choice of cases for CI."""
-    check_exhaustive_marks(metafunc.definition.nodeid, metafunc.definition.iter_markers())
 
 
 @pytest.hookimpl(tryfirst=True)

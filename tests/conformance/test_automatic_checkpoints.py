@@ -109,7 +109,7 @@ def test_an_algorithm_that_cannot_be_saved_goes_on(state: str, reason: str, tmp_
     assert_warns_once(make_momentum_arm(state, rounds=4), tmp_path, reason)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_processes_go_on_if_they_cannot_be_saved(tmp_path: Path) -> None:
     """The job is slow, so that the launcher's request for a checkpoint arrives in time."""
     data = make_slow_data(tmp_path / "never")

@@ -422,7 +422,8 @@ def test_report_evaluates_only_the_nodes_and_adds_the_traffic_of_the_server(tmp_
     assert "the server of Centralized" not in page
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("name", ["fedavg", "centralized"])
 def test_processes_on_two_hosts_and_a_resume_give_the_inline_results(name: str, tmp_path: Path) -> None:
     config = make_algorithm_arm(

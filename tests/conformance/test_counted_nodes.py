@@ -164,7 +164,6 @@ def test_rule_is_not_mentioned_where_it_changes_nothing(timeline: Any, tables: A
     assert "counted nodes" not in dict(list_facts(unaffected.logs))
 
 
-@pytest.mark.exhaustive
 def test_divshare_reaches_the_target_with_its_remaining_nodes(tmp_path: Path) -> None:
     departed = run_experiment(
         tmp_path,

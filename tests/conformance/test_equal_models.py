@@ -101,7 +101,7 @@ def test_inline_jobs_evaluate_equal_models_once(case: str, tmp_path: Path) -> No
     assert result.models.tobytes() == expected.models.tobytes()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     "cases",
     [

@@ -281,7 +281,7 @@ def test_the_real_network_refuses_link_before_the_run(tmp_path):
         check_with_data(build_study(write_and_load_experiment(tmp_path, EXPERIMENT, *overrides)))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_the_report_names_the_arms_that_read_their_links(tmp_path):
     experiment = {
         "name": "knowledge",

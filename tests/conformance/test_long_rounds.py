@@ -42,6 +42,16 @@ def run_and_evaluate(name: str, folder: Path, **tables: Any) -> float:
 
 # For each task: the arm's tables, the metric of an untrained model, and the allowed gap to Epidemic Learning.
 TASKS: dict[str, tuple[dict[str, Any], float, float]] = {
+    "digits": (
+        {
+            "nodes": 6,
+            "data": {"name": "digits", "partition": {"name": "iid"}},
+            "train": {"lr": 0.05, "batch": 2, "local_steps": 64},
+            "run": {"max_rounds": 6, "test_after": 6},
+        },
+        0.5,
+        0.15,
+    ),
     # Asynchronous algorithms lag by a few rounds, because they average models that are one round old.
     "movielens": (
         {
@@ -72,11 +82,12 @@ TASKS: dict[str, tuple[dict[str, Any], float, float]] = {
 }
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
-@pytest.mark.usefixtures("data_folder")
-@pytest.mark.parametrize("task", TASKS if FULL else ["movielens"])
-def test_no_algorithm_diverges(task: str, tmp_path: Path) -> None:
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("task", TASKS if FULL else ["digits", "movielens"])
+def test_no_algorithm_diverges(task: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    if task != "digits":
+        request.getfixturevalue("data_folder")
     tables, untrained, allowed_gap = TASKS[task]
     metrics = {name: run_and_evaluate(name, tmp_path / name, **tables) for name in ALGORITHMS}
     assert run_and_evaluate("decentral.nodes.alone:Alone", tmp_path / "alone", **tables) > untrained

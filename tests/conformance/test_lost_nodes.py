@@ -99,7 +99,7 @@ def test_run_continues_after_nodes_crash_at_random_points(
     assert (total["dropped_lost_node"] > 0) == (name != "alone")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_lost_node_does_not_count_in_tracked_gradients(fate: CrashSchedule, tmp_path: Path) -> None:
     """The surviving nodes converge to the optimum of their own samples."""
     one_row_each = {"name": "quadratic", "settings": {"rows": NODES}, "partition": {"name": "iid"}}

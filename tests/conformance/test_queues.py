@@ -100,7 +100,6 @@ def test_short_gaps_in_a_trace_do_not_restart_a_message(algorithm, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 def test_fragments_at_slow_nodes_are_as_old_as_on_linux():
     """In this scenario, Linux gives DivShare no lead over Mosaic."""
     study = load_study_file(ROOT / "tests/bench/ns3/trained.toml", ())

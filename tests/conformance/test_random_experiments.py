@@ -155,7 +155,7 @@ def importable_fedbuff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "examples" / "fedbuff"), prepend=os.pathsep)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.usefixtures("importable_fedbuff")
 @pytest.mark.parametrize("algorithm", ["fedavg", "fedbuff:FedBuff"])
 def test_automatic_checkpoints_work_if_a_client_outlasts_the_server(algorithm: str, tmp_path: Path) -> None:

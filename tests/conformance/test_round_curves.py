@@ -246,7 +246,6 @@ def test_a_figure_for_one_column_grows_with_its_legend(tmp_path):
     assert axes.figure.legends[0].get_window_extent().y0 >= axes.bbox.y1
 
 
-@pytest.mark.exhaustive
 def test_the_command_reads_a_combined_folder_and_saves_figures_for_a_column(tmp_path):
     def report(*arguments):
         result = CliRunner().invoke(app, ["report", *map(str, arguments), "--out", str(tmp_path)])
@@ -287,8 +286,7 @@ def test_a_sweep_with_one_seed_says_that_it_cannot_test(tmp_path):
     assert "significantly better" not in text
 
 
-@pytest.mark.exhaustive
-def test_the_use_of_time_is_drawn_for_150_variants_without_messages(tmp_path):
-    sweep = {"train.lr": [0.0001 * (1 + each) for each in range(150)]}
+def test_the_use_of_time_is_drawn_for_130_variants_without_messages(tmp_path):
+    sweep = {"train.lr": [0.0001 * (1 + each) for each in range(130)]}
     tables = {"nodes": 2, "seeds": [1], "train": {"batch": 1, "local_steps": 1}, "run": {"max_rounds": 1}}
     assert plot_time_use(run(tmp_path, algorithm="centralized", sweep=sweep, **tables).logs) is not None

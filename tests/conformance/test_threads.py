@@ -104,9 +104,10 @@ def test_a_fork_after_threaded_steps_gives_the_same_bits(tmp_path: Path) -> None
     assert forked.models.tobytes() == expected.models.tobytes()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.linux
-@pytest.mark.parametrize("inline", [False, True])
+@pytest.mark.parametrize("inline", [True, False])
 def test_a_host_with_one_core_gives_the_same_bits_after_other_jobs(inline: bool, tmp_path: Path) -> None:
     expected = {count: run(make_threaded_arm(count), tmp_path / f"here-{count}") for count in (1, 3)}
     assert expected[1].models.tobytes() != expected[3].models.tobytes()
@@ -122,12 +123,12 @@ def test_a_host_with_one_core_gives_the_same_bits_after_other_jobs(inline: bool,
         os.sched_setaffinity(0, cores)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_resumed_job_gives_the_same_bits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert_resume_is_identical(make_threaded_arm(2, run={"max_rounds": 4}), tmp_path, monkeypatch)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.linux
 def test_nodes_in_real_time_are_not_pinned_and_evaluate_with_one_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -98,7 +98,7 @@ def read_models(run: Any, arm: str) -> np.ndarray:
     return np.stack([models[node] for node in range(plain.NODES)])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_argus_equals_the_reference(run: Any, expected: plain.Result) -> None:
     assert set(+expected.events) == {"confirmed", "cleared", "ejected", "trusted again"}
     np.testing.assert_allclose(read_models(run, "argus"), expected.stack_models(), atol=TOLERANCE)
@@ -139,7 +139,8 @@ def test_similarity_equals_the_loop(example: dict[str, Any]) -> None:
         assert similarity == pytest.approx(plain.compute_ssim(torch.tensor(first), torch.tensor(second)))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(("side", "top_k", "window", "published"), [(32, 51, 11, 0.42), (28, 39, 9, 0.51)])
 def test_calibration_gives_the_thresholds_of_the_authors(
     example: dict[str, Any], side: int, top_k: int, window: int, published: float
@@ -147,7 +148,7 @@ def test_calibration_gives_the_thresholds_of_the_authors(
     assert example["calibrate_threshold"](side, top_k, window, 4000) == pytest.approx(published, abs=0.015)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_experiment_uses_the_calibrated_threshold(example: dict[str, Any]) -> None:
     settings = tomllib.loads((FOLDER / "experiment.toml").read_text(encoding="utf-8"))["arm"][0]["algorithm"]
     threshold = example["calibrate_threshold"](8, settings["top_k"], settings["window"])

@@ -50,7 +50,6 @@ def opacus() -> Any:
     return pytest.importorskip("opacus", reason="opacus is not installed: pip install --no-deps opacus")
 
 
-@pytest.mark.exhaustive
 def test_cmfd_equals_its_reference(inline: Any) -> None:
     models = read_models(inline, "cmfd")
     np.testing.assert_allclose(models, reference.cmfd(PUBLIC, SHARING_RATE), atol=TOLERANCE)

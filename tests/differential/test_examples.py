@@ -246,14 +246,12 @@ def test_example_without_one_of_its_terms_differs_from_the_reference(
     assert measure_error(inline, f"{name}_{number}", name) > 100 * TOLERANCE
 
 
-@pytest.mark.exhaustive
 @pytest.mark.linux
 def test_processes_give_the_same_bits(folder: Path, inline: Any) -> None:
     run = run_arms(folder, [describe_arm(name, name) for name in EXAMPLES], "processes")
     assert read_results(run) == read_results(inline)
 
 
-@pytest.mark.exhaustive
 def test_resumed_jobs_give_the_same_bits(folder: Path, inline: Any) -> None:
     """The jobs are inline, because on processes such short jobs can end before their first checkpoint."""
     run = run_arms(folder, [describe_arm(name, name) for name in EXAMPLES], "inline", checkpoint={"every": 2})

@@ -9,6 +9,7 @@ from tests.differential.runs import Outcome, collect_outcomes, run_inline
 from tests.differential.zoo.catalog import COMPARED
 from tests.support.tiers import take_sample
 
+_ONE_PER_ENGINE = ["mlp", "own_generators", "weight_data_assigned"]
 _GROUP_SIZE = 10
 """Models share an experiment, because starting its processes costs more than training them."""
 
@@ -39,15 +40,13 @@ def _summarize(outcome: Outcome) -> tuple[object, ...]:
     return outcome.engine, outcome.models, repr([node.metrics for node in outcome.nodes])
 
 
-@pytest.mark.exhaustive
-def test_processes_give_the_same_bits_as_inline_on_every_engine() -> None:
-    _assert_same_bits(["mlp", "own_generators", "weight_data_assigned"])
-
-
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    "names", take_sample(_group_models(), one_in=5), ids=lambda names: f"{names[0]}..{names[-1]}"
+    "names",
+    [_ONE_PER_ENGINE, *take_sample(_group_models(), one_in=5)],
+    ids=lambda names: f"{names[0]}..{names[-1]}",
 )
 def test_processes_give_the_same_bits_as_inline_for_every_model(names: list[str]) -> None:
     _assert_same_bits(names)

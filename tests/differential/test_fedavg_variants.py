@@ -113,7 +113,6 @@ def test_subclass_gets_the_note_on_an_impossible_deadline(folder: Path) -> None:
     assert "always late" in (run.folder / "manifest.json").read_text(encoding="utf-8")
 
 
-@pytest.mark.exhaustive
 def test_state_of_server_and_clients_survives_a_resume(folder: Path, inline: Any) -> None:
     run = run_arms(folder, [*ARMS, COUNTING], "inline", checkpoint={"every": 3})
     names = [*CASES, "counting"]

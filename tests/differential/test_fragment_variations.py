@@ -114,7 +114,8 @@ def test_active_settings_equal_a_numpy_loop(tmp_path):
         assert sent_bytes[str(i)] == plain.ROUNDS * plain.INITIAL.size * (1 if "dtype" in settings else 4)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.linux
 @pytest.mark.parametrize("queues", [{}, {"queue_ms": 50.0}], ids=str)
 def test_the_same_bits_everywhere_with_torch_and_batch_norm(queues, tmp_path, monkeypatch):

@@ -237,13 +237,11 @@ def test_counter_of_batch_norm_is_no_personal_layer(folder: Path) -> None:
     assert run.logs.complete
 
 
-@pytest.mark.exhaustive
 @pytest.mark.linux
 def test_processes_give_the_same_bits(folder: Path, inline: Any) -> None:
     assert read_results(run_servers(folder, ARMS, "processes")) == read_results(inline)
 
 
-@pytest.mark.exhaustive
 def test_resumed_jobs_give_the_same_bits(folder: Path, inline: Any) -> None:
     run = run_servers(folder, ARMS, "inline", checkpoint={"every": 3})
     jobs = [run.folder / name / f"seed-{plain.SEED}" for name in REFERENCES]

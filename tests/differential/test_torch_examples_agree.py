@@ -81,15 +81,15 @@ def test_every_example_that_uses_torch_is_listed() -> None:
     assert {name for name, source in sources.items() if "uses_torch" in source} == {*TORCH_EXAMPLES}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", TORCH_EXAMPLES)
 @pytest.mark.parametrize(
     "way",
     [
-        pytest.param("on_processes", marks=pytest.mark.linux),
+        pytest.param("on_processes", marks=[pytest.mark.linux, pytest.mark.exhaustive]),
         "resumed",
-        pytest.param("on_hosts", marks=pytest.mark.linux),
+        pytest.param("on_hosts", marks=[pytest.mark.linux, pytest.mark.exhaustive]),
     ],
 )
 def test_example_gives_the_same_bits(

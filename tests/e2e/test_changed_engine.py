@@ -52,7 +52,8 @@ CHANGES = {
 }
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("reason", CHANGES)
 def test_a_job_restarts_if_its_checkpoint_does_not_fit(reason, tmp_path):
     """An edit of the model stands in for what an earlier release missed in it."""

@@ -63,7 +63,7 @@ def test_wheel_has_every_source_file_and_page(checkout: Path, tmp_path: Path) ->
 
 
 @pytest.mark.linux
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_wheel_is_the_same_with_and_without_links(checkout: Path, tmp_path: Path) -> None:
     linked = copy_checkout(tmp_path / "linked", links=True)
     assert read_package(build(checkout, "wheel")) == read_package(build(linked, "wheel"))
@@ -83,7 +83,7 @@ def test_editable_installation_uses_the_files_of_the_checkout(checkout: Path, tm
     assert run_python(tmp_path, "-I", "-S", "-c", program).splitlines() == [*map(str, files), "True"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.linux
 def test_agent_starts_in_the_checkout(checkout: Path) -> None:
     (checkout / "tiny.toml").write_text(EXPERIMENT)
@@ -91,7 +91,7 @@ def test_agent_starts_in_the_checkout(checkout: Path) -> None:
     assert len([*checkout.glob("results/runs/tiny-*/**/*.npy")]) == 4
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_inline_run_is_repeated_after_a_change_in_a_linked_folder(checkout: Path) -> None:
     (checkout / "tiny.toml").write_text(EXPERIMENT)
     command = ("-m", "decentral", "run", "tiny.toml", "--no-report", "--executor", "inline", "--reuse")

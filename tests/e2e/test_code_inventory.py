@@ -111,7 +111,6 @@ def test_jobs_are_reused_until_a_file_that_they_load_is_edited(
     assert np.load(folder / manifest["jobs"][0]["folder"] / "models/000.npy") == pytest.approx(10)
 
 
-@pytest.mark.exhaustive
 def test_an_edit_repeats_only_the_arm_that_uses_the_module() -> None:
     Path("my_method.py").write_text(METHOD.format(round=0, value=PLUGIN))
     Path("my_other.py").write_text(METHOD.format(round=0, value=1))

@@ -132,7 +132,7 @@ def test_first_example_takes_at_most_25_lines() -> None:
     assert len(lines) + len(["decentral run my.toml"]) <= 25
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.filterwarnings("ignore")  # peft's warnings are not under test
 @pytest.mark.linux
@@ -182,7 +182,7 @@ run.module("divshare", seed=1, node=0).model.save_pretrained("adapter")
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it downloads a pretrained model and fine-tunes it")
 @pytest.mark.timeout(900)
 def test_the_pretrained_example_learns(tmp_path: Path) -> None:
     """Only this example's code block is marked ``py``, because the others need no download."""

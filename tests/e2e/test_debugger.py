@@ -155,7 +155,6 @@ def edit(file: Path, old: str, new: str) -> None:
     file.write_text(file.read_text().replace(old, new))
 
 
-@pytest.mark.exhaustive
 def test_stepping_in_a_terminal_stays_in_the_node_and_keeps_the_results(folder: Path) -> None:
     with open_terminal(folder, *INLINE, "--seeds", "1,2") as terminal:
         output = terminal.type()
@@ -206,7 +205,6 @@ def test_quitting_interrupts_the_run_and_loses_no_node(folder: Path, how: str) -
     assert {json.loads(log.read_text().splitlines()[-1])["reason"] for log in logs} == {"interrupted"}
 
 
-@pytest.mark.exhaustive
 def test_model_stops_only_in_the_real_training_steps(folder: Path) -> None:
     edit(folder / "mine.py", "breakpoint()", "pass")
     steps = 3 * 4 * 4
@@ -218,7 +216,7 @@ def test_model_stops_only_in_the_real_training_steps(folder: Path) -> None:
     assert sorted(chain(*batches)) == sorted([*range(60)] * 4)  # Each round is one epoch of all nodes.
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("where", ["algorithm", "model"])
 def test_process_per_node_names_the_inline_executor(folder: Path, where: str) -> None:
     if where == "model":
@@ -230,7 +228,6 @@ def test_process_per_node_names_the_inline_executor(folder: Path, where: str) ->
     assert "--executor inline" in output
 
 
-@pytest.mark.exhaustive
 def test_script_debugs_set_trace_and_explains_missing_input(folder: Path) -> None:
     edit(folder / "mine.py", "breakpoint()", "set_trace()")
     edit(folder / "mine.py", "from typing", "from pdb import set_trace\nfrom typing")
@@ -249,7 +246,6 @@ def test_script_debugs_set_trace_and_explains_missing_input(folder: Path) -> Non
     assert re.search("error the debugger cannot read a command.*--executor inline", output)
 
 
-@pytest.mark.exhaustive
 def test_notebook_reads_commands_from_the_input_field(folder: Path, kernel: Any) -> None:
     commands, outputs = (
         ["print('round', k)", "next", "next", "next", "print('got', len(received))", "detach"],
@@ -284,7 +280,6 @@ def test_failing_trial_is_repeated_with_the_debugger(folder: Path, where: str) -
     assert "IndexError" in output
 
 
-@pytest.mark.exhaustive
 def test_other_debugger_is_called_in_the_users_frame(folder: Path) -> None:
     (folder / "other.py").write_text(
         "import sys\ndef stop(): print('round', sys._getframe(1).f_locals['k'])\n"
@@ -295,7 +290,6 @@ def test_other_debugger_is_called_in_the_users_frame(folder: Path) -> None:
     assert output.count("round 1\n") == 3  # once per node, and never in the trial
 
 
-@pytest.mark.exhaustive
 def test_breakpoint_in_a_module_that_is_imported_late_is_explained(folder: Path) -> None:
     (folder / "late.py").write_text("def stop():\n    breakpoint()\n")
     edit(folder / "mine.py", "breakpoint()", "import late; late.stop()")

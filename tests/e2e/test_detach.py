@@ -105,7 +105,6 @@ def test_detached_run_outlives_its_terminal_and_is_stopped_and_resumed(
     long_run.assert_equals_uninterrupted_run()
 
 
-@pytest.mark.exhaustive
 def test_mistakes_before_the_start_are_shown_with_their_exit_codes(
     long_run: LongRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -148,7 +147,6 @@ def test_run_is_cancelled_if_its_command_ends_before_the_start(
         assert (status.manifest["state"], status.jobs[0]["state"]) == ("interrupted", "waiting")
 
 
-@pytest.mark.exhaustive
 def test_detached_tuning_and_repetition_keep_one_log_each(long_run: LongRun) -> None:
     long_run.release()
     tuned = (

@@ -190,7 +190,6 @@ def test_edits_reach_neither_the_jobs_nor_a_longer_run(place: str, monkeypatch: 
     assert read_warnings(run) == read_warnings(longer) == ""
 
 
-@pytest.mark.exhaustive
 def test_the_jobs_after_a_tuning_use_the_code_of_the_tuning() -> None:
     def delete(run: Path) -> bool:
         STEP.unlink(missing_ok=True)
@@ -222,7 +221,6 @@ def test_a_resume_uses_the_copy_and_the_files_around_the_original(ending: dict[s
     assert read_warnings(run) == ""
 
 
-@pytest.mark.exhaustive
 def test_a_fixed_crash_is_resumed_and_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     write_step("1 if t < 9 else 1 / 0")
     crashing = STEP.read_text()
@@ -258,7 +256,6 @@ def test_a_fixed_crash_is_resumed_and_reported(monkeypatch: pytest.MonkeyPatch, 
     assert (longer / "files/code" / STEP).read_text() == crashing
 
 
-@pytest.mark.exhaustive
 def test_the_current_code_is_used_on_request() -> None:
     run = start("seeds=[1, 2]")
     mark_job(run, state="interrupted")
@@ -283,7 +280,6 @@ def test_an_edit_while_the_experiment_loads_is_not_copied() -> None:
     assert (run / "files/code/edited_method.py").read_text() == METHOD
 
 
-@pytest.mark.exhaustive
 def test_the_report_names_a_data_file_that_changes_during_a_run() -> None:
     run = start(on_start=lambda _: bool(Path("factor.json").write_text("7")))
     assert "factor.json, which changed during the run" in read_warnings(run)

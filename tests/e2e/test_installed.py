@@ -185,7 +185,7 @@ def test_installed_wheel_gives_the_results_of_the_checkout(tmp_path: Path) -> No
         assert output == read_reproducible_output(JobFolder(expected.folder / job.folder))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it downloads and installs another Python with torch")
 def test_examples_and_lazy_annotations_work_on_python_3_14(user: Environment, tmp_path: Path) -> None:
     user.create(python="3.14", torch="2.10")
     constraints = tmp_path / "constraints.txt"
@@ -205,7 +205,7 @@ def test_examples_and_lazy_annotations_work_on_python_3_14(user: Environment, tm
     user.run("pytest", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'pytest'}", *tests)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it downloads and installs old versions of all packages")
 def test_installed_copy_works_with_the_lowest_versions(user: Environment) -> None:
     lowest = ROOT / "tests" / "lowest.txt"
     user.create(python="3.11", torch=re.findall(r"(?m)^torch==(.*)", lowest.read_text())[0])

@@ -13,7 +13,7 @@ from decentral.launch.plan.compose import compose_job
 from tests.support.harness import arm, run
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_forked_and_spawned_jobs_use_one_measurement(tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ run.max_rounds = 20
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.linux
 def test_inline_job_prints_into_a_pipe(tmp_path: Path) -> None:
     (tmp_path / "talkative.py").write_text(ALGORITHM)

@@ -56,7 +56,7 @@ report.write_report(sys.argv[1])
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_late_sigterm_leaves_no_error_in_the_log(tmp_path: Path) -> None:
     (tmp_path / "x.toml").write_text(EXPERIMENT, encoding="utf-8")
     (tmp_path / "late_signal.py").write_text(LATE_SIGNAL, encoding="utf-8")

@@ -38,7 +38,7 @@ assert run.logs.manifest["executor"] == "inline" and run.summary["node_avg"].min
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_doc_examples_run_next_to_files_named_like_subpackages(tmp_path: Path) -> None:
     for name in ("launch", "nodes", "results", "topologies"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('not meant')")
@@ -63,7 +63,7 @@ print(found.logs.state, len(found.scores) > 0, b"interrupted at" in said.stdout)
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_notebook_shows_progress_and_can_interrupt_the_run(kernel: Any) -> None:
     outputs: list[str] = []
     errors: list[str] = []

@@ -123,7 +123,6 @@ def run(original: Path, tmp_path: Path) -> Path:
     return shutil.copytree(original, tmp_path / "runs" / "copy")
 
 
-@pytest.mark.exhaustive
 def test_only_needed_files_are_copied(original: Path) -> None:
     assert sorted(read_files(original / "files" / "code")) == [
         *("exp/factor.txt", "exp/late.py", "exp/method.py"),
@@ -135,7 +134,6 @@ def test_only_needed_files_are_copied(original: Path) -> None:
     assert omitted == {"exp/.env": False, "exp/api_key.txt": True}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.linux
 def test_a_moved_run_and_its_repetition_are_repeated(run: Path, tmp_path: Path) -> None:
     before = read_files(run)
@@ -157,7 +155,6 @@ def test_a_moved_run_and_its_repetition_are_repeated(run: Path, tmp_path: Path) 
     assert "identical: 2 of 2" in call(tmp_path, "repeat", second, "--executor", "inline", *QUIET)
 
 
-@pytest.mark.exhaustive
 def test_the_stored_experiment_file_runs_and_the_moved_run_resumes(run: Path, tmp_path: Path) -> None:
     expected = read_files(run, "*.npy")
     write_files(run, {"tables/one.txt": "1.5"})  # only `repeat` restores the working folder
@@ -168,7 +165,6 @@ def test_the_stored_experiment_file_runs_and_the_moved_run_resumes(run: Path, tm
     assert {name: content for name, content in read_files(run, "*.npy").items()} == expected
 
 
-@pytest.mark.exhaustive
 def test_different_results_are_measured(run: Path, tmp_path: Path) -> None:
     manifest = read_manifest(run)
     manifest["hosts"][0]["cpu"] = "Abacus"
@@ -200,7 +196,6 @@ def test_changed_copies_are_refused(run: Path, tmp_path: Path) -> None:
     assert list(run.parent.iterdir()) == [run]
 
 
-@pytest.mark.exhaustive
 def test_unfinished_jobs_are_run_but_not_compared(run: Path, tmp_path: Path) -> None:
     manifest = read_manifest(run)
     manifest["jobs"][1]["state"] = "interrupted"
@@ -212,7 +207,6 @@ def test_unfinished_jobs_are_run_but_not_compared(run: Path, tmp_path: Path) -> 
     assert "1 identical, 1 not comparable" in call(tmp_path, "repeat", run, "--compare", second, code=8)
 
 
-@pytest.mark.exhaustive
 def test_a_tuned_run_with_reused_jobs_is_repeated_from_the_start(tmp_path: Path) -> None:
     project = tmp_path / "project"
     experiment = """topology = "ring"
@@ -241,7 +235,6 @@ compute = { time_per_round = 0.001 }
         assert [job["taken_from"] for job in read_manifest(folder)["jobs"]] == [None, None]
 
 
-@pytest.mark.exhaustive
 def test_large_files_are_linked_and_a_part_stays_a_part(tmp_path: Path) -> None:
     project = tmp_path / "project"
     module = "from pathlib import Path\nfrom decentral.nodes.dpsgd import ALGORITHM\n"
@@ -268,7 +261,6 @@ def test_a_released_run_says_which_module_it_needs(tmp_path: Path) -> None:
     assert "is another version" in call(tmp_path, "repeat", "old/own", *QUIET, code=2)
 
 
-@pytest.mark.exhaustive
 def test_a_released_run_without_modules_is_repeated(tmp_path: Path) -> None:
     unpack("4cd385f7", tmp_path / "old")
     run, manifest = tmp_path / "old" / "all", read_manifest(tmp_path / "old" / "all")
@@ -317,7 +309,6 @@ TASK = task(model=lambda: nn.Linear(4, 2), train=(x[:30], y[:30]), test=(x[30:],
 }
 
 
-@pytest.mark.exhaustive
 @pytest.mark.linux
 def test_a_custom_task_and_optimizer_are_repeated_on_a_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -41,7 +41,7 @@ def call(folder: Path, *words: str) -> str:
     return result.stdout + result.stderr
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_listed_folders_are_linked_or_requested(tmp_path: Path) -> None:
     for name, text in FILES.items():

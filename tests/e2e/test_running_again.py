@@ -72,7 +72,6 @@ assert read_models(train(2)) == read_models(train(2, out="whole")) != read_model
     assert len([*tmp_path.glob("out/*")]) == 2
 
 
-@pytest.mark.exhaustive
 def test_a_changed_experiment_starts_a_new_run(tmp_path: Path) -> None:
     code = """
 pathlib.Path("helper.py").write_text("from decentral.tasks.synthetic import Quadratic as Task")
@@ -93,7 +92,6 @@ train(seeds=[8])
     assert len([*tmp_path.glob("out/*")]) == 5
 
 
-@pytest.mark.exhaustive
 def test_a_report_is_written_once_and_a_running_run_is_refused(tmp_path: Path) -> None:
     code = """
 train()
@@ -109,13 +107,11 @@ assert report.read_text() == "kept"
     assert "is still running" in run_script(tmp_path, "fail()")
 
 
-@pytest.mark.exhaustive
 def test_a_job_without_an_identity_starts_again(tmp_path: Path) -> None:
     output = run_script(tmp_path, "experiment['compute'] = {'time_per_round': 'measured'}\ntrain()\ntrain()")
     assert "starts a new run: 1 of 1 jobs can never be reused" in output
 
 
-@pytest.mark.exhaustive
 def test_both_stages_of_a_tuning_continue_with_batch_norm_and_client_sampling(tmp_path: Path) -> None:
     code = """
 import numpy as np

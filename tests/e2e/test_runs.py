@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.lab.experiments import endless_experiment, long_experiment, short_experiment
+from tests.lab.experiments import add_brake, endless_experiment, finite_experiment, short_experiment
 from tests.lab.launching import START_TIMEOUT_S, Results, Run, inline_results, run_cli
 from tests.support.waiting import EXIT_TIMEOUT_S, have_all_exited, wait_for
 
@@ -37,7 +37,8 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> Results:
     return inline_results(tmp_path_factory.mktemp("inline"), short_experiment())
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("agents", [1, 2])
 @pytest.mark.linux
 def test_processes_are_bit_identical_to_inline(agents: int, expected: Results, tmp_path: Path) -> None:
@@ -49,7 +50,6 @@ def test_processes_are_bit_identical_to_inline(agents: int, expected: Results, t
         assert len(run.manifest["hosts"]) == agents
 
 
-@pytest.mark.exhaustive
 @pytest.mark.alone
 def test_synchronous_arm_is_bit_identical_in_wall_clock_time(expected: Results, tmp_path: Path) -> None:
     with Run(tmp_path / "run", short_experiment(), "--set", "run.clock=wall") as run:
@@ -84,13 +84,16 @@ FAULTS = {
 }
 
 
-@pytest.mark.exhaustive
-def test_first_cause_is_named_and_other_arms_continue(tmp_path: Path) -> None:
-    """The faults include a deadlock, in which one node never sends and all wait for each other."""
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("faults", [["limit", "return", "exit"], [*FAULTS]], ids=["some", "all"])
+def test_first_cause_is_named_and_other_arms_continue(faults: list[str], tmp_path: Path) -> None:
+    """``FAULTS`` include a deadlock, in which one node never sends and all wait for each other."""
     experiment = (
         short_experiment().partition("[[arm]]")[0].replace('fragments = { count = 4, map = "global" }\n', "")
     )
-    for fault in [*FAULTS, "sound"]:
+    experiment = experiment.replace("nodes = 12", "nodes = 4")
+    for fault in [*faults, "sound"]:
         component = (
             f'"tests.support.faulty_parts:Faulty", how = "{fault}"' if fault in FAULTS else '"epidemic"'
         )
@@ -130,17 +133,20 @@ def test_a_killed_node_ends_the_run_and_is_named(tmp_path: Path) -> None:
         assert have_all_exited(processes)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_run_can_continue_without_a_killed_node(tmp_path: Path) -> None:
-    with Run(tmp_path, endless_experiment(nodes=NODES, rounds=300, on_node_failure="continue")) as run:
+    experiment = endless_experiment(nodes=NODES, rounds=100, on_node_failure="continue")
+    with Run(tmp_path, add_brake(experiment, tmp_path / "brake")) as run:
         run.wait_for_first_round(NODES)
         os.kill(read_node_pid(run, 5), signal.SIGKILL)
+        run.wait_for_output("continue without")
+        (tmp_path / "brake").touch()
         assert run.wait_for_exit() == 0, run.output
         ((loss,),) = [job["lost"] for job in run.manifest["jobs"]]
         assert (loss["node"], loss["cause"][:21]) == (5, "was killed by SIGKILL")
         ends = {node: lines[-1] for node, lines in run.node_events().items() if node != 5}
         assert {(end["event"], end["reason"], end["round"]) for end in ends.values()} == {
-            ("end", "done", 300)
+            ("end", "done", 100)
         }
         assert run.metrics("*")[-1]["models"] == NODES - 1
 
@@ -163,12 +169,12 @@ def test_an_interrupted_run_keeps_its_measurements(interruption: str, tmp_path: 
         assert have_all_exited(processes)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_killed_launcher_leaves_no_processes_and_its_run_resumes(tmp_path: Path) -> None:
     """The run resumes from a checkpoint and ends with the models of an undisturbed run."""
-    expected = inline_results(tmp_path / "inline", long_experiment(100))
-    with Run(tmp_path / "run", long_experiment(100, checkpoint_every=10), report=True) as run:
-        run.wait_for_first_round(arm="asynchronous")
+    experiment = finite_experiment(100, nodes=4) + "[checkpoint]\nevery = 5\n"
+    expected = inline_results(tmp_path / "inline", experiment)
+    with Run(tmp_path / "run", add_brake(experiment, tmp_path / "brake"), report=True) as run:
         checkpoint_glob = "asynchronous/seed-*/checkpoints/*/checkpoint.json"
         wait_for("no checkpoint", lambda: list(run.run_folder.glob(checkpoint_glob)), START_TIMEOUT_S)
         processes = psutil.Process(run.process.pid).children(recursive=True)
@@ -180,21 +186,23 @@ def test_killed_launcher_leaves_no_processes_and_its_run_resumes(tmp_path: Path)
         run.process.wait()
         wait_for("processes of a killed launcher", lambda: have_all_exited(processes), EXIT_TIMEOUT_S)
         assert run.manifest["state"] == "running", "a killed launcher cannot update the manifest"
-        resumed = run.resume()
+        (tmp_path / "brake").touch()
+        resumed = run.resume("--no-report")
         assert resumed.returncode == 0, resumed.stdout
         assert "resuming from checkpoint" in resumed.stdout
         assert run.results == expected
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_briefly_stopped_node_is_reported_and_waited_for(tmp_path: Path) -> None:
-    with Run(tmp_path, endless_experiment(nodes=NODES, rounds=300)) as run:
+    with Run(tmp_path, add_brake(endless_experiment(nodes=NODES, rounds=100), tmp_path / "brake")) as run:
         run.wait_for_first_round(NODES)
         node = read_node_pid(run, 3)
         os.kill(node, signal.SIGSTOP)
         message = "node 3 on host localhost is stopped (SIGSTOP)"
         wait_for("the stall was not reported", lambda: message in run.output, START_TIMEOUT_S)
         os.kill(node, signal.SIGCONT)
+        (tmp_path / "brake").touch()
         assert run.wait_for_exit() == 0, run.output
         assert [stall["member"] for stall in run.manifest["jobs"][0]["stalls"]] == [3]
 
@@ -224,7 +232,7 @@ def test_disk_that_fills_up_during_a_run_is_reported(small_disk: Path, tmp_path:
         assert "Traceback" not in run.output
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.linux
 def test_a_full_disk_and_an_impossible_folder_are_refused_at_the_start(
     small_disk: Path, tmp_path: Path
@@ -237,7 +245,8 @@ def test_a_full_disk_and_an_impossible_folder_are_refused_at_the_start(
             assert "Traceback" not in run.output
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("delay_s", [0.0, 0.3, 1.0, 2.0, 3.0])
 def test_interrupt_during_startup_stops_the_run_cleanly(delay_s: float, tmp_path: Path) -> None:
     """The interrupt arrives while the launcher, the agent or the nodes import, load, fork or bind."""

@@ -68,7 +68,6 @@ dc.run(experiment, out="out", report=False, executor="processes")
 }
 
 
-@pytest.mark.exhaustive
 @pytest.mark.linux
 def test_every_process_and_a_resume_see_the_arguments_of_the_script(tmp_path: Path) -> None:
     for name, text in MODULES.items():
@@ -84,7 +83,6 @@ def test_every_process_and_a_resume_see_the_arguments_of_the_script(tmp_path: Pa
 
 
 @pytest.mark.linux
-@pytest.mark.exhaustive
 def test_other_data_on_the_local_nodes_gets_a_note(tmp_path: Path) -> None:
     for name, text in MODULES.items():
         (tmp_path / name).write_text(text.replace("* args.scale\n", "* np.random.default_rng().random()\n"))

@@ -94,7 +94,7 @@ def test_a_run_from_python_checks_the_spread(spread, problem):
         decentral.run(spread=spread)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_run_from_python_keeps_its_limits_and_the_note_about_its_hosts(stopping, tmp_path):
     with pytest.raises(Interrupted) as error:
         decentral.run("my.toml", out="runs", executor="inline", cores=1, report=False)

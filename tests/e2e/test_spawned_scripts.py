@@ -84,7 +84,6 @@ def run_script(folder: Path, code: str, *, macos: bool = True) -> str:
     return output
 
 
-@pytest.mark.exhaustive
 def test_classes_of_a_script_with_threads_reach_the_workers(tmp_path: Path) -> None:
     """The workers also see the value that the script has assigned in another module."""
     code = """
@@ -101,7 +100,6 @@ assert train(**settings) == train([1], **settings) + train([2], **settings)
     assert "one at a time" not in output
 
 
-@pytest.mark.exhaustive
 def test_an_edit_during_the_run_keeps_the_jobs_in_the_workers(tmp_path: Path) -> None:
     (tmp_path / "edited.py").write_text(
         "import config\nfrom decentral.nodes.dpsgd import DPsgd\nclass Mine(DPsgd): pass\n"
@@ -118,7 +116,6 @@ train(algorithm="edited:Mine", data="quadratic")
     assert "one at a time" not in run_script(tmp_path, START + code)
 
 
-@pytest.mark.exhaustive
 def test_launcher_runs_the_jobs_that_workers_cannot_rebuild(tmp_path: Path) -> None:
     (tmp_path / "my_task.py").write_text(TASK.replace("SEED", "None"), encoding="utf-8")
     code = """
@@ -136,7 +133,7 @@ experiment["data"] = quadratic
     assert set(calls) == {"shrinks by 0.5 in the launcher"}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("compare", [False, True])
 def test_arm_linux_survives_a_library_that_ignores_the_thread_limit(compare: bool, tmp_path: Path) -> None:
     """The loss imitates the Arm Compute Library, which keeps the number of threads that it saw at first.

@@ -122,7 +122,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Run, Run]:
     return full, stopped
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_time_and_traffic_to_the_target_are_the_same(runs: tuple[Run, Run]) -> None:
     full, stopped = (traffic_to_target(run, TARGET) for run in runs)
     pd.testing.assert_frame_equal(stopped, full, check_exact=True)
@@ -156,7 +156,7 @@ def copy_without_checksums(run: Run, folder: Path) -> Path:
     return folder
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_arm_has_no_mean_over_the_seeds_that_ran_to_their_end(runs: tuple[Run, Run], tmp_path: Path) -> None:
     folder, job = copy_without_checksums(runs[1], tmp_path / "run"), str(runs[1].jobs[3].folder)
     shutil.copytree(runs[0].folder / job, folder / job, dirs_exist_ok=True)

@@ -72,7 +72,6 @@ def test_new_overwrites_nothing(study: Path) -> None:
     assert not (study / "plot.py").exists()
 
 
-@pytest.mark.exhaustive
 def test_commands_fit_the_terminal(study: Path) -> None:
     add_to_loop(study, "node.id or print('round', t, 'of', node.x.dtype)")
     lines = show(study, f"{QUICK} --executor inline")
@@ -106,7 +105,6 @@ def test_a_failed_trial_shows_its_output(study: Path) -> None:
     assert "failed trial" in lines[lines.index("before the error") - 1]
 
 
-@pytest.mark.exhaustive
 def test_a_long_wait_is_explained(study: Path) -> None:
     (study / "my_model.py").write_text("import time\ntime.sleep(4)")
     assert show(study, "validate experiment.toml", code=2)[0] == "loading the experiment and its code ..."

@@ -51,7 +51,7 @@ def run(folder: Path, experiment: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*command, "--no-report"], cwd=folder, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_model_that_insists_on_compilation_gets_the_right_advice(tmp_path):
     done = run(tmp_path, EXPERIMENT.replace("own:wrapped", "own:whole"))
     assert done.returncode == 2

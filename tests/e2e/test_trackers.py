@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 
 from decentral.results.notebook import Results
-from tests.lab.experiments import endless_experiment, short_experiment
+from tests.lab.experiments import add_brake, endless_experiment, short_experiment
 from tests.lab.launching import Run, read_json_lines, run_cli
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
@@ -62,12 +62,21 @@ def read_curve(run: Path, arm: str) -> Curve:
     return [(float(at), float(part["score"].mean())) for at, part in rows.groupby("time_s")]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_tracker_receives_each_metric_once_across_a_resume(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(CUSTOM_TRACKERS)
-    arguments = ("--track", "mine:Heard", "--executor", "inline", "--set", "checkpoint.every=50")
+    arguments = (
+        "--track",
+        "mine:Heard",
+        "--executor",
+        "inline",
+        "--set",
+        "checkpoint.every=5",
+        "--set",
+        "nodes=4",
+    )
     tracker_log = tmp_path / "out" / "heard.jsonl"
-    with Run(tmp_path, short_experiment(1000), *arguments) as run:
+    with Run(tmp_path, add_brake(short_experiment(100), tmp_path / "brake"), *arguments) as run:
         wait_for(  # metrics must arrive while the run is in progress
             "it hears no scores",
             lambda: tracker_log.exists() and tracker_log.read_text().count('"log"') > 2,
@@ -76,6 +85,7 @@ def test_tracker_receives_each_metric_once_across_a_resume(tmp_path: Path) -> No
         assert run.process.poll() is None
         run.process.send_signal(signal.SIGINT)
         assert run.wait_for_exit() == 5, run.output
+        (tmp_path / "brake").touch()
         interrupted_job = read_json_lines(tracker_log)[-1]["job"]
         resumed = run_cli("resume", run.run_folder, "--no-report", *arguments[:2], cwd=tmp_path)
         assert resumed.returncode == 0, resumed.stdout
@@ -92,10 +102,17 @@ def test_tracker_receives_each_metric_once_across_a_resume(tmp_path: Path) -> No
         )
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_run_continues_when_a_tracker_fails(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(CUSTOM_TRACKERS)
-    with Run(tmp_path, endless_experiment(), "--executor", "inline", "--track", "mine:Failing") as run:
+    with Run(
+        tmp_path,
+        add_brake(endless_experiment(nodes=4, test_after=2), tmp_path / "brake"),
+        "--executor",
+        "inline",
+        "--track",
+        "mine:Failing",
+    ) as run:
         wait_for("nothing is said", lambda: "--track mine:Failing failed" in run.output, 100)
         (metrics,) = run.run_folder.glob("*/*/metrics.jsonl")
         before = metrics.stat().st_size
@@ -139,7 +156,7 @@ def replay_to_tracker(complete: Path, folder: Path, tracker: str, **variables: s
     return run
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_tensorboard_reads_the_curves(complete: Path, tmp_path: Path) -> None:
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     run = replay_to_tracker(complete, tmp_path, "tensorboard")
@@ -157,7 +174,7 @@ def test_tensorboard_reads_the_curves(complete: Path, tmp_path: Path) -> None:
         assert b"train.lr = 0.05" in settings.tensor_proto.string_val[0]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_wandb_records_the_curves_offline(
     complete: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -274,7 +291,7 @@ def assert_curves_complete(run: Path, arm: str, points: Sequence[Sequence[float]
         np.testing.assert_allclose(scores, expected, rtol=1e-6)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_tracker_receives_every_curve_point_over_two_sessions(often: Path, tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(
         CUSTOM_TRACKERS.replace('score=scores["node_avg"]', "scores=dict(scores)")
@@ -288,7 +305,7 @@ def test_tracker_receives_every_curve_point_over_two_sessions(often: Path, tmp_p
         )
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_tensorboard_shows_every_point(often: Path, tmp_path: Path) -> None:
     """TensorBoard shows one point per step, and discards points when the step does not increase."""
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
@@ -303,7 +320,7 @@ def test_tensorboard_shows_every_point(often: Path, tmp_path: Path) -> None:
         )
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_wandb_loses_nothing_offline(often: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If two folders have the same run ID, the one that is synced last replaces the other."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
@@ -346,7 +363,7 @@ class MlflowClient:
 """A stub of the parts of mlflow that the documented example uses."""
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_documented_mlflow_tracker_works(complete: Path, tmp_path: Path) -> None:
     (tmp_path / "mlflow.py").write_text(MLFLOW)
     (tmp_path / "my_tracker.py").write_text(EXAMPLE)

@@ -112,7 +112,7 @@ def run_script(folder: Path, code: str, path: str = "", python: str = sys.execut
     return result.stderr
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_each_run_uses_the_modules_beside_its_experiment(tmp_path: Path, executor: str) -> None:
@@ -155,7 +155,7 @@ assert "cannot be imported" in refusal(loaded, "without")
     run_script(tmp_path, code)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_runs_in_one_script_keep_their_modules_apart(tmp_path: Path) -> None:
     extend = "import sys; sys.path.append(os.path.dirname(__file__) + '/../lib'); from extra import VALUE"
     for name, outputs in (("a", 2), ("b", 3)):
@@ -185,7 +185,7 @@ assert "rename one" in refusal(run, "a/exp", set={"algorithm": sys.modules["meth
     run_script(tmp_path, code)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.linux
 def test_agents_search_pythonpath_in_the_order_of_the_launcher(tmp_path: Path) -> None:
     write_project(tmp_path / "later", "from utils import VALUE", {"utils.py": "VALUE = 'later'"})
@@ -193,7 +193,7 @@ def test_agents_search_pythonpath_in_the_order_of_the_launcher(tmp_path: Path) -
     run_script(tmp_path, 'assert seen("a", "processes") == "library"', f":{tmp_path / 'later'}")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_sweep_reuses_runs_only_if_nothing_has_changed(tmp_path: Path) -> None:
     write_project(tmp_path / "a", "VALUE = 1", {})
     write_project(tmp_path / "b", "VALUE = 1; lines = (line for line in 'ab')", {})
@@ -213,7 +213,7 @@ assert [sweep("b"), sweep("b")] == [False, False]
     assert "would go unnoticed: method.lines holds a generator" in run_script(tmp_path, code)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_torch_may_be_installed_outside_the_environment(tmp_path: Path) -> None:
     venv.create(tmp_path / "bare", symlinks=True)
     write_project(tmp_path / "a", "VALUE = 1", {"rows.py": TASK.format(outputs=2)})

@@ -7,7 +7,7 @@ import pytest
 from tests.gpu.machine import COMMON, Machine, read_jobs
 from tests.support.image_files import write_cifar10
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 AUGMENTATION = """
 import strict_gpu
 import torch
@@ -30,6 +30,7 @@ def test_augmentation_matches_the_cpu_and_never_synchronizes(machine: Machine) -
     machine.run_python("-c", AUGMENTATION)
 
 
+@pytest.mark.exhaustive(reason="it trains three CIFAR models, twice")
 def test_models_match_the_cpu(machine: Machine) -> None:
     write_cifar10(machine.folder / "data")
     machine.variables["DECENTRAL_DATA"] = str(machine.folder / "data")

@@ -24,7 +24,7 @@ def run(machine: Machine, executor: str, **variables: str):
     return output, manifest.parent, "\n".join(json.loads(manifest.read_bytes())["notes"])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_attention_is_deterministic_and_other_models_still_run(machine: Machine, executor: str) -> None:
     arms = {
@@ -45,7 +45,7 @@ def test_attention_is_deterministic_and_other_models_still_run(machine: Machine,
     np.testing.assert_allclose(jobs["pooled"].models, jobs["on cpu"].models, atol=1e-6)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("old", "cause"),
     [
@@ -61,7 +61,7 @@ def test_auto_says_why_it_cannot_use_a_gpu(machine: Machine, old: str, cause: st
         assert cause in text
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(("old", "cause"), [("driver", "driver 580"), ("gpu", "compute capability 7.0")])
 def test_the_error_and_doctor_name_the_cause(machine: Machine, old: str, cause: str) -> None:
     machine.write({"gpu": EAGER})
@@ -75,7 +75,6 @@ def test_the_error_and_doctor_name_the_cause(machine: Machine, old: str, cause: 
         assert "install a CUDA build" not in output
 
 
-@pytest.mark.exhaustive
 def test_an_old_gpu_beside_a_new_one_is_left_out(machine: Machine) -> None:
     machine.write({"gpu": EAGER})
     output, folder, _ = run(machine, "processes", STRICT_GPU_OLD="gpu")

@@ -22,17 +22,17 @@ def test_the_test_gpu_computes_and_refuses_like_cuda(machine: Machine) -> None:
     machine.run_python("-P", SOURCES / "check_device.py")
 
 
-@pytest.mark.exhaustive
-def test_cpu_jobs_keep_their_bits_and_do_not_start_cuda(machine: Machine) -> None:
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("executor", ["inline", "processes"])
+def test_cpu_jobs_keep_their_bits_and_do_not_start_cuda(machine: Machine, executor: str) -> None:
     machine.write({"custom": ADAM, "digits": {"train.optimizer": "Adam"}})
     expected = read_jobs(machine.run("inline", STRICT_GPU="0"))
-    for executor in ("inline", "processes"):
-        for name, job in read_jobs(machine.run(executor)).items():
-            assert job.bits == expected[name].bits
+    for name, job in read_jobs(machine.run(executor)).items():
+        assert job.bits == expected[name].bits
     assert not [*machine.counts.iterdir()]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_arms_of_one_run_use_their_own_devices(machine: Machine, executor: str) -> None:
     fixed = {"compute.time_per_round": 1.0}
@@ -56,14 +56,12 @@ def test_arms_of_one_run_use_their_own_devices(machine: Machine, executor: str) 
     assert first_round["time_s"] >= 2 * 0.05  # Each of the two steps waits for the GPU.
 
 
-@pytest.mark.exhaustive
 def test_real_time_arm_runs_beside_a_gpu_arm(machine: Machine) -> None:
     machine.write({"wall": ADAM | {"run.clock": "wall"}, "gpu": ADAM | ON_GPU})
     jobs = read_jobs(machine.run("processes"))
     np.testing.assert_allclose(jobs["wall"].models, jobs["gpu"].models, atol=1e-5)
 
 
-@pytest.mark.exhaustive
 def test_hidden_gpu_is_refused(machine: Machine) -> None:
     machine.write({"second": {"train.device": "cuda:1"}})
     output = machine.fail("inline", exit_code=3, CUDA_VISIBLE_DEVICES="1")
@@ -71,7 +69,6 @@ def test_hidden_gpu_is_refused(machine: Machine) -> None:
     assert 'CUDA_VISIBLE_DEVICES="1"' in output
 
 
-@pytest.mark.exhaustive
 def test_results_do_not_depend_on_the_gpu_or_its_free_memory(machine: Machine) -> None:
     machine.write({"one": ON_GPU, "two": ON_GPU})
     ample = read_jobs(machine.run("inline"))
@@ -81,7 +78,6 @@ def test_results_do_not_depend_on_the_gpu_or_its_free_memory(machine: Machine) -
     assert len({job.bits for job in (*ample.values(), *scarce.values())}) == 1
 
 
-@pytest.mark.exhaustive
 def test_estimated_memory_is_close_to_the_peak(machine: Machine) -> None:
     square = {"data.name": "gpu_tasks:SQUARE", "train.momentum": 0.9}
     arms = {
@@ -95,7 +91,6 @@ def test_estimated_memory_is_close_to_the_peak(machine: Machine) -> None:
     machine.run_python(Path(__file__).with_name("check_memory.py"), "gpu.toml")
 
 
-@pytest.mark.exhaustive
 def test_lack_of_memory_names_the_key_to_change(machine: Machine) -> None:
     arms = {
         "default": {},
@@ -122,7 +117,6 @@ TASK = task(model=small, train=(np.random.default_rng().permutation(X[:48]), Y[:
 """
 
 
-@pytest.mark.exhaustive
 def test_data_that_differs_between_processes_is_refused(machine: Machine) -> None:
     (machine.folder / "unseeded.py").write_text(UNSEEDED)
     machine.write({"unseeded": {"data.name": "unseeded:TASK", "train.device": "cuda:0"}})
@@ -144,7 +138,6 @@ def write_host(machine: Machine) -> None:
     machine.variables["STRICT_GPU"] = "0"
 
 
-@pytest.mark.exhaustive
 def test_inline_jobs_use_the_gpus_of_a_host(machine: Machine) -> None:
     write_host(machine)
     machine.write({"one": ADAM | ON_GPU, "two": ADAM | ON_GPU, "cpu": ADAM})
@@ -154,7 +147,6 @@ def test_inline_jobs_use_the_gpus_of_a_host(machine: Machine) -> None:
     np.testing.assert_allclose(jobs["one"].models, jobs["cpu"].models, atol=1e-5)
 
 
-@pytest.mark.exhaustive
 def test_hosts_with_and_without_a_gpu_share_a_run(machine: Machine) -> None:
     write_host(machine)
     with (machine.folder / "hosts.toml").open("a") as file:
@@ -170,14 +162,12 @@ def test_hosts_with_and_without_a_gpu_share_a_run(machine: Machine) -> None:
     assert "round differently" not in output
 
 
-@pytest.mark.exhaustive
 def test_doctor_compares_each_gpu_with_the_cpu(machine: Machine) -> None:
     rows = [line for line in machine.call("doctor").splitlines() if "strict test GPU" in line]
     assert len(rows) == 2
     assert all("equal up to rounding" in row for row in rows)
 
 
-@pytest.mark.exhaustive
 def test_doctor_reports_the_full_gpus_of_a_host(machine: Machine) -> None:
     write_host(machine)
     machine.write({"gpu": ON_GPU})
@@ -186,7 +176,6 @@ def test_doctor_reports_the_full_gpus_of_a_host(machine: Machine) -> None:
     assert "cuda:2" not in output
 
 
-@pytest.mark.exhaustive
 def test_doctor_notices_a_gpu_that_computes_wrongly(machine: Machine) -> None:
     program = """
 import os, torch

@@ -58,8 +58,10 @@ def custom(task: str, **train) -> dict:
     return {"data.name": f"gpu_tasks:{task}"} | {f"train.{key}": value for key, value in train.items()}
 
 
-@pytest.mark.exhaustive
-def test_optimizers_and_custom_tasks(machine: Machine) -> None:
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("count", [2, None], ids=["two arms", "all arms"])
+def test_optimizers_and_custom_tasks(count: int | None, machine: Machine) -> None:
     arms = {
         "digits": {"train.momentum": 0.9},
         "three together": custom("SMALL", momentum=0.9, together=3),
@@ -71,7 +73,7 @@ def test_optimizers_and_custom_tasks(machine: Machine) -> None:
     arms |= {
         name: custom(name) for name in ("WEIGHTED", "NORMALIZED", "NOISY", "SKLEARN", "ON_DEVICE", "PADDED")
     }
-    jobs = compare_with_cpu(machine, arms)
+    jobs = compare_with_cpu(machine, dict([*arms.items()][:count]))
     expected = {
         "digits": ("batched", 4, 512),
         "three together": ("batched", 3, 256),
@@ -79,7 +81,8 @@ def test_optimizers_and_custom_tasks(machine: Machine) -> None:
         "alone": ("eager", 1, 256),
         "Adam": ("eager", 1, 256),
     }
-    for name, (engine, together, batch) in expected.items():
+    for name in expected.keys() & jobs.keys():
+        engine, together, batch = expected[name]
         entry = jobs[name].entry
         assert entry["engine"] == engine
         assert entry["training"]["localhost"] == {
@@ -90,7 +93,7 @@ def test_optimizers_and_custom_tasks(machine: Machine) -> None:
         }
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it compares five runs with many models")
 def test_other_features(machine: Machine) -> None:
     arms = {
         "fused": custom("BATCH_NORM", optimizer=ADAM | {"fused": True}),
@@ -117,7 +120,7 @@ def write_cifar(folder: Path, files: list[str], key: bytes) -> None:
         (folder / name).write_bytes(pickle.dumps(batch, protocol=2))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it compares five runs with many models")
 def test_built_in_tasks(machine: Machine, data_folder: Path) -> None:
     for package in ("transformers", "peft"):
         pytest.importorskip(package, reason=f"{package} is not installed")
@@ -148,7 +151,7 @@ def test_built_in_tasks(machine: Machine, data_folder: Path) -> None:
     compare_with_cpu(machine, arms, COMMON | {"train.lr": 0.002})
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it compares five runs with many models")
 def test_examples(machine: Machine) -> None:
     arms = {}
     for file in sorted(ROOT.glob("examples/*/experiment.toml")):
@@ -164,7 +167,7 @@ def test_examples(machine: Machine) -> None:
     compare_with_cpu(machine, dict(take_sample([*arms.items()], one_in=2)), common)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it compares five runs with many models")
 def test_examples_that_use_torch(machine: Machine) -> None:
     compare_with_cpu(machine, copy_torch_examples(machine.folder), {"seeds": [1], **TORCH_COMMON})
 
@@ -178,7 +181,7 @@ NOT_ON_THE_TEST_GPU = {
 ZOO = [name for name, case in HANDWRITTEN.items() if not case.built_in and name not in NOT_ON_THE_TEST_GPU]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it compares five runs with many models")
 def test_models_of_the_differential_suite(machine: Machine) -> None:
     shutil.copy(ROOT / "tests/differential/entry/zoo_tasks.py", machine.folder)
     arms = {}

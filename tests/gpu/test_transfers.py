@@ -39,7 +39,7 @@ def test_optimizers_transfers_memory_and_precision_of_single_learners(machine: M
     machine.run_python(Path(__file__).with_name("check_training.py"), STRICT_GPU_MB="6")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_a_round_of_a_job_moves_one_model_each_way(machine: Machine, executor: str) -> None:
     totals = []
@@ -56,7 +56,6 @@ def test_a_round_of_a_job_moves_one_model_each_way(machine: Machine, executor: s
     assert cost["download_bytes"] == pytest.approx(models[0].nbytes, rel=0.001)
 
 
-@pytest.mark.exhaustive
 def test_a_job_fails_if_its_state_is_lost_with_a_trainer(machine: Machine) -> None:
     (machine.folder / "killer.py").write_text(KILLER)
     machine.write({"killed": {"algorithm": "killer:Killer"}}, DEEP)

@@ -88,9 +88,12 @@ def test_healthy_hosts_pass_all_checks(lab: Lab) -> None:
     assert list(odd_folder.iterdir()) == list((lab.path / "a").iterdir()) == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize(
+    "broken", [["unknown", "silent", "ends", "old"], [*BROKEN_HOSTS]], ids=["quick", "all"]
+)
 def test_each_broken_host_is_reported_without_blocking_the_others(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
+    broken: list[str], lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(remote, "ANSWER_S", 30.0)
     for name, (login, _) in BROKEN_HOSTS.items():
@@ -99,24 +102,20 @@ def test_each_broken_host_is_reported_without_blocking_the_others(
     (lab.path / "old" / "python-of-old").write_text(OLD_PYTHON)
     (lab.path / "old" / "python-of-old").chmod(0o755)
     hosts = [
-        host_entry(name, *['python = "python-of-old"'] * (name == "old"))
-        for name in ("a", "b", *BROKEN_HOSTS)
+        host_entry(name, *['python = "python-of-old"'] * (name == "old")) for name in ("a", "b", *broken)
     ]
     began_s = time.monotonic()
     result = run_doctor(lab, "".join(hosts))
     assert time.monotonic() - began_s < 120, "the hosts must time out concurrently"
     assert (result.exit_code, "Traceback" in result.output) == (3, False), result.output
-    assert parse_reachability(result.stdout) == {"a": "yes", "b": "yes", **dict.fromkeys(BROKEN_HOSTS, "no")}
+    assert parse_reachability(result.stdout) == {"a": "yes", "b": "yes", **dict.fromkeys(broken, "no")}
     assert re.search(r"^ b +a +[\d.]+ ms", result.stdout, re.MULTILINE)
     errors = dict(re.findall(r"^host (\w+): (.*)$", result.stderr, re.MULTILINE))
-    assert sorted(errors) == sorted(BROKEN_HOSTS)
-    assert {
-        name: errors[name]
-        for name, (_, expected_error) in BROKEN_HOSTS.items()
-        if expected_error not in errors[name]
-    } == {}
-    with pytest.raises(ProcessLookupError):
-        os.kill(int((lab.path / "hangs" / "pid").read_text()), 0)
+    assert sorted(errors) == sorted(broken)
+    assert {name: error for name, error in errors.items() if BROKEN_HOSTS[name][1] not in error} == {}
+    if "hangs" in broken:
+        with pytest.raises(ProcessLookupError):
+            os.kill(int((lab.path / "hangs" / "pid").read_text()), 0)
 
 
 def test_hosts_that_cannot_listen_are_reported(lab: Lab) -> None:
@@ -130,7 +129,6 @@ def test_hosts_that_cannot_listen_are_reported(lab: Lab) -> None:
     assert "host b: cannot listen on bind = 192.0.2.7: Cannot assign requested address" in result.stderr
 
 
-@pytest.mark.exhaustive
 def test_network_file_is_written_only_if_all_links_were_measured(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -65,7 +65,6 @@ def test_checks_pass_and_a_slow_link_is_measured(lab3: Lab, tmp_path: Path) -> N
     assert lab3.ssh(2, LIST_FILES_COMMAND) == before, "doctor left files on the host"
 
 
-@pytest.mark.exhaustive
 def test_runs_are_emulated_on_the_network_that_was_measured(
     lab3: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,7 +134,6 @@ def test_clock_skew_is_reported(lab3: Lab, tmp_path: Path) -> None:
     assert "the clock of h1" not in result.stdout
 
 
-@pytest.mark.exhaustive
 def test_unreachable_hosts_are_reported_within_a_minute(lab3: Lab, tmp_path: Path) -> None:
     lab3.power_cut(2)
     lab3.pull_cable(3)

@@ -73,7 +73,6 @@ def make_validation_fail(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "check_with_data", check_all)
 
 
-@pytest.mark.exhaustive
 def test_prepared_hosts_need_only_one_login(lab: Lab, run: Callable[..., Path]) -> None:
     run()
     before = count_logins(lab)

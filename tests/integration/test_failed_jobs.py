@@ -71,7 +71,6 @@ def test_other_jobs_finish_when_one_arm_fails(tmp_path: Path, executor: Executor
     assert "2 of 6 jobs failed: faulty seed 1, faulty seed 2" in report
 
 
-@pytest.mark.exhaustive
 def test_preflight_error_in_a_job_ends_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The two jobs that have already started fail, and no further job starts."""
     out_of_memory = Outcome("failed", "no memory", PreflightError.exit_code)
@@ -84,7 +83,6 @@ def test_preflight_error_in_a_job_ends_the_run(tmp_path: Path, monkeypatch: pyte
     assert [*states.values()].count("waiting") == 4
 
 
-@pytest.mark.exhaustive
 def test_agent_crash_at_startup_is_reported_with_its_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

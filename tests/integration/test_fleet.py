@@ -150,10 +150,10 @@ class SlowDiskStarter(LocalStarter):
         return spawn([sys.executable, "-P", "-c", SLOW_DISK], stderr=log, env=variables)
 
 
-@pytest.mark.exhaustive
 def test_a_host_whose_disk_is_slow_is_not_lost(tmp_path: Path) -> None:
     with closing(ClusterExecutor(make_loopback_hosts(2), SlowDiskStarter())) as executor:
-        run(arm(), tmp_path, executor=executor)
+        outcome = run_for_outcome(arm(), tmp_path, executor=executor)
+    assert (outcome.state, outcome.lost) == ("done", ()), outcome.cause
 
 
 @pytest.fixture
@@ -188,7 +188,6 @@ def without_h2(tmp_path: Path) -> Iterator[Callable[..., tuple[ClusterExecutor, 
     clean_up_after_killed_agent()
 
 
-@pytest.mark.exhaustive
 def test_after_the_loss_of_a_host_the_next_seed_runs_on_the_rest(without_h2: Any, tmp_path: Path) -> None:
     executor, display = without_h2()
     settings = held_arm("mosaic", tmp_path / "first")
@@ -204,7 +203,6 @@ def test_after_the_loss_of_a_host_the_next_seed_runs_on_the_rest(without_h2: Any
     ), "results must not depend on the hosts"
 
 
-@pytest.mark.exhaustive
 def test_nodes_pinned_to_a_lost_host_are_not_moved(without_h2: Any, tmp_path: Path) -> None:
     executor, _ = without_h2(nodes=(2, 3))
     outcome = run_for_outcome(

@@ -34,10 +34,11 @@ run.max_rounds = 2
 SECRET = "a secret value"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("is_passed", "executor"),
-    [(True, "processes"), (False, "processes"), (True, "inline"), (False, "inline")],
+    [(True, "inline"), (False, "inline"), (True, "processes"), (False, "processes")],
 )
 def test_a_host_gets_the_variable_or_is_refused(
     is_passed: bool, executor: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

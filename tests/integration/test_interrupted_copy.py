@@ -22,7 +22,7 @@ wait
 """A fake ssh that hangs. Its child process stands in for a ProxyCommand."""
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signal_during_host_setup_stops_launcher_and_ssh_clients(
     number: signal.Signals, tmp_path: Path

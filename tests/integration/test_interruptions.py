@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 ENDLESS = endless_experiment(nodes=8)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("ignored", [False, True])
 def test_closing_the_terminal_interrupts_unless_sighup_is_ignored(
     ignored: bool, tmp_path: Path, request: pytest.FixtureRequest
@@ -70,7 +70,6 @@ def test_repeated_sighup_does_not_force_an_immediate_stop() -> None:
         signal.signal(signal.SIGHUP, before)
 
 
-@pytest.mark.exhaustive
 def test_last_output_line_is_a_working_resume_command(tmp_path: Path) -> None:
     """The printed command is executed verbatim and interrupted again."""
     hosts = tmp_path / "my hosts.toml"

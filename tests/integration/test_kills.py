@@ -1,6 +1,6 @@
 """When a worker is killed at a random moment, the job fails with exactly that cause.
 
-A short version runs by default. DECENTRAL_FULL=1 does 200 kills.
+CI does 3 kills, and DECENTRAL_FULL=1 does 200.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
-KILLS = 200 if FULL else 12
 LONG: dict[str, Any] = {"max_rounds": 100_000, "test_after": 50, "save_models": False}
 NODES = 5
 RING = {"name": "regular", "settings": {"degree": 2}}
@@ -50,16 +49,17 @@ def count_descriptors(*pids: int) -> list[int]:
     return [len(os.listdir(f"/proc/{pid}/fd")) for pid in pids]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(3600 if FULL else 300)
-def test_worker_killed_at_a_random_moment_is_named(tmp_path: Path) -> None:
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("kills", [3, 200 if FULL else 12])
+def test_worker_killed_at_a_random_moment_is_named(kills: int, tmp_path: Path) -> None:
     """The worker may be loading, binding, waiting at the barrier or training when it is killed."""
     rng = random.Random(2024)
     with closing(ClusterExecutor()) as executor:
         agent = psutil.Process(executor.wait_for_hosts()["localhost"]["pid"])
         helper_count = len(agent.children())
         before = count_descriptors(os.getpid(), agent.pid)
-        for number in range(KILLS):
+        for number in range(kills):
             settings = make_arms()[number % len(make_arms())]
             workers = ["the observer", *(["the timekeeper"] if settings.run.clock == "virtual" else [])]
             workers[:0] = [f"node {node}" for node in range(settings.nodes)]
@@ -88,7 +88,6 @@ def test_worker_killed_at_a_random_moment_is_named(tmp_path: Path) -> None:
             )
 
 
-@pytest.mark.exhaustive
 @pytest.mark.alone
 def test_killed_message_switch_is_named(tmp_path: Path) -> None:
     """The failure is reported promptly, although all nodes are alive and only wait for each other."""

@@ -96,13 +96,13 @@ def test_job_continues_without_killed_nodes(
             assert len(load_checkpoint(JobFolder(folder), int(path.parent.name)).workers) == NODES + 2
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("name", ["mosaic", "divshare", "adpsgd"])
 def test_killed_nodes_on_the_real_network(name: str, tmp_path: Path) -> None:
     test_job_continues_without_killed_nodes(name, WALL_CLOCK, tmp_path, network={"name": "real"})
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("clock", "tables"),
     [

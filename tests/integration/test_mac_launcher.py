@@ -66,7 +66,6 @@ def read_models(out: Path) -> list[bytes]:
     return [path.read_bytes() for path in sorted(out.glob("*/*/seed-1/models/*.npy"))]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(1200)
 def test_a_mac_runs_interrupts_and_resumes_on_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     experiment = write_custom_experiment(tmp_path / "it's mine")
@@ -136,7 +135,6 @@ def test_a_mac_runs_interrupts_and_resumes_on_hosts(tmp_path: Path, monkeypatch:
     assert read_models(tmp_path / "mac") == read_models(tmp_path / "linux")
 
 
-@pytest.mark.exhaustive
 def test_a_mac_measures_the_network_between_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lab, hosts, network = Lab(tmp_path, ROOT, monkeypatch), tmp_path / "hosts.toml", tmp_path / "network.toml"
     hosts.write_text(

@@ -109,13 +109,12 @@ def random_multipart(rng: random.Random, batch: int) -> list[bytes]:
     )
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(7200 if FULL else 300)
 def test_fuzzed_messages_are_counted_and_do_no_harm(make: TransportFactory) -> None:
     """Every fuzzed message is accepted or refused, and an honest peer's messages arrive in order."""
     receiver, honest, rng = make(RECEIVER), make(HONEST), random.Random(22)
     public, secret = zmq.curve_keypair()
-    receiver.connect({HONEST: endpoint(honest), FUZZER: Endpoint("tcp://127.0.0.1:9", public)})
+    receiver.connect({HONEST: endpoint(honest), FUZZER: Endpoint(endpoint(make(FUZZER)).address, public)})
     honest.connect({RECEIVER: endpoint(receiver)})
     received: dict[int, list[float]] = {HONEST: [], FUZZER: []}
 

@@ -48,7 +48,10 @@ EXIT_TIMEOUT_S = 15.0
 """Agents exit when their channel closes, or at the latest after ``run.outage_timeout_s``."""
 CLUSTER = """
 import json, sys
+from ray._private.node import Node
 from ray.cluster_utils import Cluster
+# Ray's API server asks the metadata services of clouds, even without a dashboard and usage statistics.
+Node.start_api_server = lambda *_, **__: None
 cluster, raylets = Cluster(), {}
 for _ in range(3):
     node = cluster.add_node(
@@ -99,7 +102,7 @@ def raylets() -> Iterator[dict[str, int]]:
         yield found
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it needs a Ray cluster of its own, because it kills a node")
 def test_spread_job_restarts_without_a_lost_ray_node(tmp_path: Path) -> None:
     """This test has its own cluster, because the shared one has no node to spare."""
     experiment = finite_experiment(250)
@@ -116,16 +119,15 @@ def test_spread_job_restarts_without_a_lost_ray_node(tmp_path: Path) -> None:
     clean_up_after_killed_agent()
 
 
-@pytest.mark.exhaustive
 def test_the_same_bits_as_in_one_process(raylets: dict[str, int], tmp_path: Path) -> None:
-    with Run(tmp_path / "inline", short_experiment(), "--executor", "inline") as run:
+    with Run(tmp_path / "inline", short_experiment(5), "--executor", "inline") as run:
         assert run.wait_for_exit() == 0, run.output
         expected = [(run.digests(arm), run.metrics(arm)) for arm in ("synchronous", "asynchronous")]
-    with Run(tmp_path / "ray", short_experiment(), "--ray", "auto", *SPLIT) as run:
+    with Run(tmp_path / "ray", short_experiment(5), "--ray", "auto", *SPLIT) as run:
         assert run.wait_for_exit(200) == 0, run.output
         assert len(run.manifest["hosts"]) == 3
         assert [(run.digests(arm), run.metrics(arm)) for arm in ("synchronous", "asynchronous")] == expected
-    with Run(tmp_path / "real", short_experiment(), "--ray", "auto", "--set", "network=real") as run:
+    with Run(tmp_path / "real", short_experiment(5), "--ray", "auto", "--set", "network=real") as run:
         assert run.wait_for_exit(200) == 0, run.output
         assert run.digests("synchronous") == expected[0][0]
 
@@ -143,7 +145,6 @@ def host(raylets: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> Iterator[H
             end_driver()
 
 
-@pytest.mark.exhaustive
 def test_a_node_gets_code_and_packages(host: Host, lab: Lab, tmp_path: Path) -> None:
     """Code and packages are copied to a Ray node that cannot see the launcher's."""
     host = host.model_copy(update={"folder": str(tmp_path / "node")})
@@ -154,14 +155,12 @@ def test_a_node_gets_code_and_packages(host: Host, lab: Lab, tmp_path: Path) -> 
     assert Path(place.code, "decentral", "launch", "run.sh").read_text() == "echo\n"
 
 
-@pytest.mark.exhaustive
 def test_a_program_sees_the_gpus_of_its_node(host: Host) -> None:
     """The program reserves no GPUs, because other jobs may share them."""
     with spawn(Ray().remote_command(host, ["sh", "-c", "echo $CUDA_VISIBLE_DEVICES"])) as client:
         assert client.communicate(timeout=60)[0].decode().strip() == GPUS
 
 
-@pytest.mark.exhaustive
 def test_remote_program_exits_when_its_channel_closes(host: Host) -> None:
     """This includes a program that ignores its input. Otherwise its caller would wait forever."""
     command = Ray().remote_command(host, ["sh", "-c", "echo $$; exec sleep 1000"])
@@ -173,7 +172,6 @@ def test_remote_program_exits_when_its_channel_closes(host: Host) -> None:
     wait_for("the program", lambda: not program.is_running(), EXIT_TIMEOUT_S)
 
 
-@pytest.mark.exhaustive
 def test_nothing_survives_a_killed_launcher(raylets: dict[str, int], tmp_path: Path) -> None:
     with Run(tmp_path, endless_experiment(nodes=NODES), "--ray", "auto", *SPLIT) as run:
         run.wait_for_first_round(NODES)
@@ -200,7 +198,7 @@ def kill_last_ray_node(raylets: dict[str, int]) -> str:
     return ray_node_id
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it kills a node of the Ray cluster, which is slow to notice the loss")
 def test_a_lost_ray_node_is_the_cause(raylets: dict[str, int], tmp_path: Path) -> None:
     with Run(
         tmp_path, endless_experiment(nodes=NODES, on_node_failure="stop"), "--ray", "auto", *SPLIT
@@ -213,7 +211,7 @@ def test_a_lost_ray_node_is_the_cause(raylets: dict[str, int], tmp_path: Path) -
     clean_up_after_killed_agent()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="eight jobs must train long enough to lose a node of the Ray cluster")
 def test_jobs_of_a_lost_ray_node_move_to_other_hosts(raylets: dict[str, int], tmp_path: Path) -> None:
     """The Ray node is lost because all of its processes are killed."""
     with Run(tmp_path / "here", SWEEP, "--executor", "inline", *STOP_ON_FAILURE) as inline_run:

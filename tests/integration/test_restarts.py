@@ -110,7 +110,7 @@ def read_lines(log: Path) -> list[str]:
     return log.read_text().split("\n")[:-1]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("executor", ["processes", "inline"])
 def test_ctrl_c_saves_first(executor: str, experiment: LongRun) -> None:
     with start(experiment, "--executor", executor, "--no-report") as launcher:
@@ -128,7 +128,7 @@ def test_ctrl_c_saves_first(executor: str, experiment: LongRun) -> None:
     experiment.assert_equals_uninterrupted_run()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("executor", ["processes", "inline"])
 @pytest.mark.parametrize("now", [False, True])
 def test_the_stop_command_saves_unless_it_is_urgent(
@@ -153,7 +153,7 @@ run.max_rounds = 16
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("how", "restarts", "cause"),
     [

@@ -15,7 +15,7 @@ from tests.lab.launching import Run
 from tests.support.lab_faults import SPLIT
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.lab, pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 
 
 def write_sharing_config(lab: Lab, folder: Path, *lines: str) -> tuple[Path, Path]:
@@ -66,7 +66,7 @@ def test_run_uses_a_shared_connection_if_it_cannot_log_in(lab3: Lab, tmp_path: P
     with open_terminal(lab3, config, 1) as one, open_terminal(lab3, config, 2) as other:
         for i in (1, 2):
             wait_for("the login", (tmp_path / lab3.network.address(i)).exists, 30)
-        with Run(tmp_path / "run", short_experiment(), "--hosts", hosts, *SPLIT) as run:
+        with Run(tmp_path / "run", short_experiment(2), "--hosts", hosts, *SPLIT) as run:
             assert run.wait_for_exit() == 0, run.output
         assert one.poll() is other.poll() is None
         one.terminate()

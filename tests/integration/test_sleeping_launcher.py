@@ -41,7 +41,7 @@ __all__ = ["long_run"]
 pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.timeout(600)]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     "layout",
     [
@@ -157,7 +157,7 @@ def test_job_does_not_continue_without_the_nodes_of_a_host_that_gave_up(
     assert not (tmp_path / "2").exists(), "no job starts afterwards"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("executor", ["processes", "inline"])
 def test_local_run_continues_after_all_its_processes_were_suspended(executor: str, long_run: LongRun) -> None:
     """The pause is longer than the liveness timeout, and the nodes wake before their parents."""

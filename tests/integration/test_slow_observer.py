@@ -23,7 +23,6 @@ def find_writer(path):
     return next(child for child in children if str(path) in [file.path for file in child.open_files()])
 
 
-@pytest.mark.exhaustive
 def test_few_snapshots_wait_for_a_stopped_observer(processes, tmp_path):
     folder = JobFolder(tmp_path / "processes")
     brake = tmp_path / "brake"

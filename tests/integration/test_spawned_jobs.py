@@ -42,7 +42,6 @@ def read_pid(folder: Path) -> int:
     return int(header(JobFolder(folder).node_log(0))["pid"])
 
 
-@pytest.mark.exhaustive
 def test_workers_are_reused_until_a_users_class_may_have_left_state(create: Create, tmp_path: Path) -> None:
     counting = arm(
         algorithm={"name": "tests.support.spawned_targets:Counting"}, topology=None, fragments={"count": 1}
@@ -102,7 +101,6 @@ def test_edited_file_of_a_users_module_does_not_reach_later_jobs(
     assert "steps.txt has changed since the run started" in display.notes[0]
 
 
-@pytest.mark.exhaustive
 def test_job_in_the_launcher_waits_for_the_workers_and_stops_at_the_second_signal(
     create: Create, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

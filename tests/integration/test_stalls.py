@@ -80,11 +80,11 @@ def has_wchan() -> bool:
         process.communicate()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.alone
 def test_node_blocked_on_a_pipe_is_the_cause(tmp_path: Path) -> None:
     if not has_wchan():
         pytest.skip("this kernel hides /proc/PID/wchan")
-    outcome = run_on_processes(faulty_arm("blocked", run={**LONG, "liveness_timeout_s": 15.0}), tmp_path)
+    outcome = run_on_processes(faulty_arm("blocked", run={**LONG, "liveness_timeout_s": 6.0}), tmp_path)
     assert outcome.exit_code == 4
     where = r"waiting in the kernel function \w*pipe_\w+"
     expected = (
@@ -93,7 +93,6 @@ def test_node_blocked_on_a_pipe_is_the_cause(tmp_path: Path) -> None:
     assert re.match(expected, outcome.cause or ""), outcome.cause
 
 
-@pytest.mark.exhaustive
 @pytest.mark.alone
 def test_busy_node_does_not_time_out(tmp_path: Path) -> None:
     """A busy node may exceed the liveness timeout, since large models take minutes per round."""

@@ -1,6 +1,6 @@
 """Starting and stopping runs repeatedly, as users and batch systems do, leaves nothing behind.
 
-There are five cycles by default, and 100 with DECENTRAL_FULL=1. Each cycle starts a new launcher process.
+Each cycle starts a new launcher process. DECENTRAL_FULL=1 repeats each way of ending it 20 times.
 """
 
 from __future__ import annotations
@@ -22,9 +22,8 @@ import pytest
 
 from decentral.launch.run_folder.folder import LOCK_FILE, PrivateFolder
 from tests.support.paths import ROOT
-from tests.support.tiers import FULL
+from tests.support.tiers import FULL, mark_exhaustive
 
-CYCLES = 100 if FULL else 5
 EXIT_TIMEOUT_S = 10.0
 """Seconds within which all processes must be gone after the launcher has ended in any way."""
 RUN_TIMEOUT_S = 250.0
@@ -134,9 +133,10 @@ def assert_clean(case: str, way: str, folder: Path, temporary: Path) -> None:
     assert [*hidden, *run.glob("live.json")] == [], case
 
 
-@pytest.mark.exhaustive
-@pytest.mark.timeout(14_400 if FULL else 900)
-def test_start_stop_cycles_leave_no_processes_or_files(tmp_path: Path) -> None:
+@pytest.mark.slow
+@pytest.mark.timeout(3600 if FULL else 900)
+@pytest.mark.parametrize("way", mark_exhaustive(EXIT_CODES, except_for=["SIGKILL"]))
+def test_start_stop_cycles_leave_no_processes_or_files(way: str, tmp_path: Path) -> None:
     rng = random.Random(7)
-    for number in range(CYCLES):
-        run_cycle(number, [*EXIT_CODES][number % len(EXIT_CODES)], rng, tmp_path / str(number))
+    for number in range(20 if FULL else 1):
+        run_cycle(number, way, rng, tmp_path / str(number))

@@ -97,7 +97,6 @@ class KillsBusyTrainer(KillsTrainer):
 LONG = {"max_rounds": 60, "test_after": 60}
 
 
-@pytest.mark.exhaustive
 def test_the_work_of_a_killed_trainer_is_done_by_others(processes: ClusterExecutor, tmp_path: Path) -> None:
     settings = arm(**SETTINGS, run=LONG | {"on_node_failure": "continue"})
     killer = KillsTrainer()
@@ -107,7 +106,6 @@ def test_the_work_of_a_killed_trainer_is_done_by_others(processes: ClusterExecut
     assert disturbed.models.tobytes() == run(settings, tmp_path / "inline").models.tobytes()
 
 
-@pytest.mark.exhaustive
 def test_a_killed_trainer_ends_the_run_and_is_named(processes: ClusterExecutor, tmp_path: Path) -> None:
     killer = KillsBusyTrainer()
     settings = arm(**SETTINGS, run=LONG | {"max_rounds": 100_000})
@@ -116,7 +114,6 @@ def test_a_killed_trainer_ends_the_run_and_is_named(processes: ClusterExecutor, 
     assert f"trainer {killer.victim_pid} was killed by SIGKILL" in (outcome.cause or "")
 
 
-@pytest.mark.exhaustive
 def test_killed_trainer_pool_is_named(processes: ClusterExecutor, tmp_path: Path) -> None:
     """The cause is not the first node that misses its trainer. The next job gets a new pool."""
     settings = arm(**SETTINGS, run=LONG | {"max_rounds": 100_000})
@@ -128,7 +125,6 @@ def test_killed_trainer_pool_is_named(processes: ClusterExecutor, tmp_path: Path
     run(arm(), tmp_path / "2", executor=processes)
 
 
-@pytest.mark.exhaustive
 def test_later_jobs_get_a_new_trainer_pool(processes: ClusterExecutor, tmp_path: Path) -> None:
     """The pool is replaced even if the host has a job running at all times."""
     display, long = (
@@ -249,7 +245,6 @@ def test_trainers_release_the_models_of_finished_jobs(processes: ClusterExecutor
     )
 
 
-@pytest.mark.exhaustive
 def test_finished_jobs_leak_no_file_descriptors(processes: ClusterExecutor, tmp_path: Path) -> None:
     """Compiled steps use file descriptors, and a host may run hundreds of jobs."""
     settings = arm(**SETTINGS | {"train": {"batch": 8, "local_steps": 3}})
@@ -260,7 +255,6 @@ def test_finished_jobs_leak_no_file_descriptors(processes: ClusterExecutor, tmp_
     assert open_files[2] <= open_files[1]
 
 
-@pytest.mark.exhaustive
 def test_parallel_jobs_match_jobs_run_alone(processes: ClusterExecutor, tmp_path: Path) -> None:
     """The jobs share trainers, which batch the small models of both jobs together."""
     arms = [arm(**SETTINGS), arm(**SETTINGS, algorithm={"name": "dpsgd"}, fragments={"count": 1})]
@@ -372,7 +366,7 @@ def test_a_host_without_gpus_is_named(processes: ClusterExecutor, tmp_path: Path
     assert "no GPU" in (outcome.cause or "")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(("data", "expected"), [({"name": "quadratic"}, False), (DIGITS, True)])
 def test_trainers_import_torch_only_for_a_task_that_needs_it(
     data: dict[str, Any], expected: bool, processes: ClusterExecutor, tmp_path: Path

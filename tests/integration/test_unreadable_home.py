@@ -30,8 +30,8 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     assert list(folder.iterdir()) == []
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("executor", ["processes", "inline"])
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("executor", ["inline", "processes"])
 @pytest.mark.usefixtures("home")
 def test_a_run_needs_no_home(executor: str, tmp_path: Path) -> None:
     with Run(

@@ -174,13 +174,12 @@ class Lacking(Quadratic):
 """
 
 
-@pytest.mark.exhaustive
 def test_jobs_finish_elsewhere_after_a_preflight_error_on_one_host(
     work: Callable[..., Path], tmp_path: Path
 ) -> None:
     text = FAILING_TASK.format(launcher=os.getpid(), found=str(tmp_path / "found"))
     (tmp_path / "lacking.py").write_text(text, encoding="utf-8")
-    run = work("inline", 3, 'data.name="lacking:Lacking"')
+    run = work("inline", 3, 'data.name="lacking:Lacking"', "run.max_rounds=5")
     assert (tmp_path / "found").exists()
     assert {job["state"] for job in read_jobs(run).values()} == {"done"}
 

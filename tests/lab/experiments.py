@@ -6,6 +6,7 @@ The models are tiny, so that communication between the hosts dominates.
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 QUADRATIC = """
@@ -149,3 +150,12 @@ def finite_experiment(rounds: int, *, arms: str = ASYNCHRONOUS, nodes: int = 6, 
     """Return an experiment on the quadratic task with the default settings for failures and checkpoints."""
     settings = QUADRATIC.replace("nodes = 12", f"nodes = {nodes}\nseeds = {list(range(1, seeds + 1))}")
     return settings + _format_table({"max_rounds": rounds, "test_after": 50}) + arms
+
+
+def add_brake(experiment: str, brake: Path) -> str:
+    """Return ``experiment`` with a quadratic task that trains slowly until the file ``brake`` exists.
+
+    A short job then cannot end before the test has injected its fault. The models do not change.
+    """
+    task = f'name = "tests.support.slow_task:Leisurely"\nbrake = {json.dumps(str(brake))}'
+    return experiment.replace('name = "quadratic"', task)

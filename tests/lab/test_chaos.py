@@ -22,12 +22,13 @@ from tests.lab.launching import Run
 from tests.support.lab_faults import RECOVER_QUICKLY, assert_finishes_undisturbed, run_undisturbed
 from tests.support.tiers import FULL
 
-pytestmark = [pytest.mark.lab, pytest.mark.exhaustive, pytest.mark.timeout(3600 if FULL else 1200)]
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(3600 if FULL else 1200)]
 FAULTS = 100 if FULL else 20
 HOST_COUNTS = [5, 10] if FULL else [5]
 EXPERIMENT = finite_experiment(200, arms=FIVE_ALGORITHMS, nodes=10)
 
 
+@pytest.mark.exhaustive(reason="it needs minutes to inject 20 faults")
 @pytest.mark.parametrize("hosts", HOST_COUNTS)
 def test_random_faults_do_not_change_the_results(hosts: int, tmp_path: Path) -> None:
     """The experiment runs again and again, with alternating ``--spread``, until all faults are injected."""

@@ -91,7 +91,6 @@ def test_killed_launcher_leaves_no_processes_on_hosts(
         assert lab3.wait_until_idle(ORPHAN_TIMEOUT_S)[1] == []
 
 
-@pytest.mark.exhaustive
 def test_logs_are_collected_until_shortly_before_a_power_cut(lab3: Lab, tmp_path: Path) -> None:
     """The collected logs lag behind the dead host's disk by at most ``MAX_LOG_LAG_S``."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder="/srv/late")
@@ -121,7 +120,6 @@ def test_logs_are_collected_until_shortly_before_a_power_cut(lab3: Lab, tmp_path
         assert max(lags_s) <= MAX_LOG_LAG_S
 
 
-@pytest.mark.exhaustive
 def test_full_disk_on_a_host_is_reported_as_the_cause(lab3: Lab, tmp_path: Path) -> None:
     """A host's disk fills up in the middle of a run."""
     disk = "/srv/scratch"

@@ -88,7 +88,6 @@ def prepare(folder):
     return folder
 
 
-@pytest.mark.exhaustive
 def test_a_job_is_split_only_if_the_hosts_can_connect(lab3, tmp_path):
     expected = inline_results(prepare(tmp_path / "here"), EXPERIMENT)
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", cores=1)
@@ -114,7 +113,6 @@ def test_a_required_split_names_the_hosts_that_cannot_connect(lab3, tmp_path):
         assert "open a range of TCP ports" in run.output
 
 
-@pytest.mark.exhaustive
 def test_doctor_and_validate_choose_as_the_run_does(lab3, tmp_path):
     experiment = prepare(tmp_path / "study") / "slow.toml"
     experiment.write_text(EXPERIMENT, encoding="utf-8")
@@ -127,7 +125,6 @@ def test_doctor_and_validate_choose_as_the_run_does(lab3, tmp_path):
     assert re.search("runs entirely on one of 3 hosts, because host h. cannot reach", doctor.stdout)
 
 
-@pytest.mark.exhaustive
 def test_a_host_that_is_lost_while_it_is_timed_does_not_end_the_run(lab3, tmp_path):
     expected = inline_results(prepare(tmp_path / "here"), EXPERIMENT)
     folder = prepare(tmp_path / "cut")

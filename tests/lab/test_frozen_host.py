@@ -27,7 +27,7 @@ from tests.support.lab_faults import (
 )
 from tests.support.waiting import have_all_exited, wait_for
 
-pytestmark = [pytest.mark.lab, pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 HEAD_START_S = 3.0
 """For how long the old workers may run before their agent wakes up and kills them."""
 
@@ -50,6 +50,7 @@ def read_files(job: JobFolder) -> dict[Path, bytes]:
     }
 
 
+@pytest.mark.exhaustive(reason="it needs its own hosts, and a job that outlasts a freeze and a restart")
 @pytest.mark.parametrize(
     ("layout", "rounds"),
     [(("--spread", "nodes"), 250), (("--spread", "runs", "--executor", "inline"), 3000)],

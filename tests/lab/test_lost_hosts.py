@@ -28,7 +28,7 @@ def pull_cable(lab: Lab) -> None:
     lab.pull_cable(2)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("strike", [power_cut, pull_cable])
 def test_run_continues_without_the_nodes_of_a_lost_host(
     strike: Callable[[Lab], None], lab3: Lab, tmp_path: Path
@@ -61,7 +61,7 @@ def test_run_continues_without_the_nodes_of_a_lost_host(
         assert "Traceback" not in run.output
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="its job must outlast a checkpoint and a power cut")
 def test_run_resumes_from_a_checkpoint_on_other_hosts(lab3: Lab, tmp_path: Path) -> None:
     """After a power cut in the second arm, two hosts resume and match an undisturbed run."""
     expected = inline_results(tmp_path / "here", long_experiment(ROUNDS))

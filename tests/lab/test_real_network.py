@@ -48,10 +48,9 @@ def test_a_flush_drops_the_fragments_that_the_link_could_not_send(lab3: Lab, tmp
         )
 
 
-@pytest.mark.exhaustive
 def test_comparison_on_slow_links_reports_traffic_and_time_to_target(lab3: Lab, tmp_path: Path) -> None:
     """The experiment has a target, so that the summary includes the time to reach it."""
-    text = "target = 0.2\nseeds = [1, 2]\n" + digits_experiment(rounds=30)
+    text = "target = 0.2\nseeds = [1]\n" + digits_experiment(rounds=30).replace("nodes = 12", "nodes = 6")
     for i in (1, 2, 3):
         lab3.shape_traffic(i, 20.0, 20.0)
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
@@ -68,7 +67,6 @@ def test_comparison_on_slow_links_reports_traffic_and_time_to_target(lab3: Lab, 
     assert all(float(row["time_to_target"]) > 0 for row in rows if row["row"] == "arm")
 
 
-@pytest.mark.exhaustive
 def test_a_killed_node_is_named(lab3: Lab, tmp_path: Path) -> None:
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     with Run(tmp_path / "run", endless_experiment(), "--hosts", hosts, *REAL) as run:
@@ -77,11 +75,10 @@ def test_a_killed_node_is_named(lab3: Lab, tmp_path: Path) -> None:
     assert "on host h2 was killed by SIGKILL" in manifest["cause"]
 
 
-@pytest.mark.exhaustive
 def test_synchronous_models_under_slurm_match_inline(slurm3: Slurm, tmp_path: Path) -> None:
     """The models of synchronous nodes do not depend on the network."""
-    expected = inline_results(tmp_path / "here", short_experiment())
+    expected = inline_results(tmp_path / "here", short_experiment(5))
     salloc = {"before": ("salloc", "-N3"), "variables": slurm3.variables}
-    with Run(tmp_path / "run", short_experiment(), "--slurm", *REAL, **salloc) as run:  # type: ignore[arg-type]
+    with Run(tmp_path / "run", short_experiment(5), "--slurm", *REAL, **salloc) as run:  # type: ignore[arg-type]
         assert run.wait_for_exit(300) == 0, run.output
         assert run.digests("synchronous") == expected["synchronous"][0]

@@ -133,7 +133,7 @@ def test_job_continues_from_its_checkpoint(
             assert list_final_hosts(run) == {"h1", "h3"}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="its jobs must outlast a power cut, a restart and a boot")
 @pytest.mark.parametrize("spread", ["nodes", "runs"])
 def test_host_that_returns_after_the_restart_is_used_again(
     spread: str, lab3: Lab, undisturbed: Callable[[str], Output], tmp_path: Path
@@ -159,7 +159,9 @@ def test_host_that_returns_after_the_restart_is_used_again(
         assert "host h2" in run_cli("status", run.run_folder).stdout
 
 
-@pytest.mark.parametrize(("fault", "spread"), alternate([unplug_briefly, suspend_briefly], EXPERIMENTS))
+@pytest.mark.parametrize(
+    ("fault", "spread"), alternate([unplug_briefly, suspend_briefly], EXPERIMENTS, in_ci=1)
+)
 def test_short_outage_needs_no_restart_with_default_settings(
     fault: Callable[[Lab, Run], None],
     spread: str,
@@ -174,7 +176,7 @@ def test_short_outage_needs_no_restart_with_default_settings(
         assert run.restarts == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it waits for the default timeout of an outage")
 @pytest.mark.parametrize("fault", [reboot, cut_power])
 def test_lost_host_with_default_settings(
     fault: Callable[[Lab, Run], None], lab3: Lab, undisturbed: Callable[[str], Output], tmp_path: Path
@@ -188,7 +190,7 @@ def test_lost_host_with_default_settings(
         assert ("h2" in list_final_hosts(run)) == (fault is reboot)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it waits ten timeouts for a host to return")
 @pytest.mark.parametrize("spread", EXPERIMENTS)
 def test_run_fails_with_the_first_cause_if_no_host_returns(spread: str, lab3: Lab, tmp_path: Path) -> None:
     """The unplugged hosts also end their processes by themselves."""

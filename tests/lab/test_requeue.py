@@ -22,7 +22,7 @@ from tests.support.lab_faults import Output, run_undisturbed
 from tests.support.resumed_runs import read_reproducible_output
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.lab, pytest.mark.exhaustive, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(900)]
 TIMEOUT_S = 200.0
 ROUNDS = 400
 OPTIONS = "--out", "my runs", "--no-report"
@@ -104,6 +104,7 @@ def read_finished_run(run: Path) -> Output:
     return [read_reproducible_output(JobFolder(run / job["folder"])) for job in manifest["jobs"]]
 
 
+@pytest.mark.exhaustive(reason="two Slurm jobs must each run long enough to be requeued")
 def test_run_and_its_extension_continue_until_they_are_done(submitter: Submitter, tmp_path: Path) -> None:
     (submitter.folder / "my.toml").write_text(finite_experiment(ROUNDS))
     job = submitter.submit(["-N3"], "my.toml", *OPTIONS, "--spread", "nodes", *FREQUENT_CHECKPOINTS)
@@ -125,6 +126,7 @@ def test_run_and_its_extension_continue_until_they_are_done(submitter: Submitter
     assert not list(submitter.folder.glob(".decentral-*"))
 
 
+@pytest.mark.exhaustive(reason="two Slurm tasks must run long enough for a requeue")
 def test_array_task_continues_its_own_part(submitter: Submitter, tmp_path: Path) -> None:
     """The last task has the ID of the whole array, but must not requeue the other task."""
     experiment = finite_experiment(2 * ROUNDS, seeds=2)
@@ -138,6 +140,7 @@ def test_array_task_continues_its_own_part(submitter: Submitter, tmp_path: Path)
     assert found == run_undisturbed(tmp_path, experiment)
 
 
+@pytest.mark.exhaustive(reason="Slurm takes up to a minute to announce a time limit")
 def test_time_limit_saves_and_requeues_but_scancel_does_not_requeue(submitter: Submitter) -> None:
     """Slurm itself sends the signal, within a minute. The run has no checkpoint before the signal."""
     (submitter.folder / "my.toml").write_text(endless_experiment(nodes=4, rounds=100_000))

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.lab.experiments import digits_experiment, long_experiment, short_experiment
+from tests.lab.experiments import digits_experiment, finite_experiment, long_experiment, short_experiment
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import START_TIMEOUT_S, Results, Run, inline_results, pause_node
@@ -42,27 +42,23 @@ def check_all_hosts(lab: Lab, folder: Path, experiment: str, expected: Results) 
 
 
 @pytest.mark.parametrize("work", mark_exhaustive(EXPERIMENTS, except_for=["quadratic"]))
-def test_three_hosts(work: str, lab3: Lab, here: Callable[[str], Results], tmp_path: Path) -> None:
-    check_all_hosts(lab3, tmp_path, EXPERIMENTS[work], here(work))
+@pytest.mark.parametrize("lab", mark_exhaustive(["lab3", "lab10"], except_for=["lab3"]))
+def test_three_and_ten_hosts(
+    lab: str, work: str, here: Callable[[str], Results], tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    check_all_hosts(request.getfixturevalue(lab), tmp_path, EXPERIMENTS[work], here(work))
 
 
-@pytest.mark.parametrize("work", EXPERIMENTS)
-@pytest.mark.exhaustive
-def test_ten_hosts(work: str, lab10: Lab, here: Callable[[str], Results], tmp_path: Path) -> None:
-    check_all_hosts(lab10, tmp_path, EXPERIMENTS[work], here(work))
-
-
-@pytest.mark.exhaustive
 def test_code_is_copied_to_hosts_only_once(lab3: Lab, tmp_path: Path) -> None:
     """The hosts start without any code of this project."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder="/srv/fresh")
     for times in (1, 0):
-        with Run(tmp_path / str(times), short_experiment(2), "--hosts", hosts) as run:
+        with Run(tmp_path / str(times), finite_experiment(2), "--hosts", hosts) as run:
             assert run.wait_for_exit(300) == 0, run.output
             assert run.output.count("copying the code to h1, h2, h3") == times
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="two runs on three hosts must be long enough to overlap")
 def test_concurrent_runs_on_the_same_hosts_do_not_interfere(lab3: Lab, tmp_path: Path) -> None:
     """Two runs overlap in their second arm, and each gives the same results as when run alone."""
     expected = inline_results(tmp_path / "here", long_experiment(1000))
@@ -116,7 +112,6 @@ def listening_ports(lab: Lab, i: int) -> set[int]:
     return {int(line.split()[3].rpartition(":")[2]) for line in lines}
 
 
-@pytest.mark.exhaustive
 def test_clocks_minutes_apart_and_occupied_ports(
     lab3: Lab, here: Callable[[str], Results], tmp_path: Path
 ) -> None:

@@ -81,7 +81,6 @@ def test_doctor_names_the_files_that_the_hosts_would_lack(lab3, tmp_path):
     assert "all checks passed" not in output
 
 
-@pytest.mark.exhaustive
 def test_large_named_files_are_copied_once(lab3, tmp_path):
     experiment = write_own_task(tmp_path / "project", 1)
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", hosts=[1, 2])
@@ -103,7 +102,6 @@ def test_large_named_files_are_copied_once(lab3, tmp_path):
     assert "copying ./samples.npy" in run()
 
 
-@pytest.mark.exhaustive
 def test_the_traceback_of_a_bug_comes_before_the_job_is_tried_elsewhere(lab3, tmp_path):
     (tmp_path / "bug.py").write_text(BUG.replace("FOLDER", repr(str(tmp_path))))
     experiment = (
@@ -115,7 +113,6 @@ def test_the_traceback_of_a_bug_comes_before_the_job_is_tried_elsewhere(lab3, tm
     assert "Traceback" in run.output.split("the job will be restarted")[1]
 
 
-@pytest.mark.exhaustive
 def test_jobs_continue_elsewhere_if_the_disk_of_a_host_is_full(lab3, tmp_path):
     lab3.host(2).mount_small_disk("/srv/scratch", 64)
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", hosts=[1, 2], folder="/srv/scratch", cores=1)
@@ -135,7 +132,6 @@ def test_jobs_continue_elsewhere_if_the_disk_of_a_host_is_full(lab3, tmp_path):
     assert read_models(tmp_path / "run" / "out") == read_models(tmp_path / "alone" / "out")
 
 
-@pytest.mark.exhaustive
 def test_only_the_jobs_that_will_run_decide_how_the_hosts_are_used(lab3, tmp_path):
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     (tmp_path / "sweep.toml").write_text(SWEEP)
@@ -151,7 +147,6 @@ def own_lab():
     yield from provide_lab(3)
 
 
-@pytest.mark.exhaustive
 def test_without_timing_a_slow_host_gets_its_part_of_the_nodes(own_lab, tmp_path):
     slow_down(own_lab, 3)
     hosts = write_hosts(own_lab, tmp_path / "hosts.toml", share=None)
@@ -181,7 +176,6 @@ class Printing:
 """
 
 
-@pytest.mark.exhaustive
 def test_a_job_whose_print_fills_a_disk_continues_elsewhere(lab3, tmp_path):
     lab3.host(2).mount_small_disk("/srv/scratch", 64)
     lab3.exec(2, "touch", "/srv/scratch/small")
@@ -195,7 +189,6 @@ def test_a_job_whose_print_fills_a_disk_continues_elsewhere(lab3, tmp_path):
     assert len(re.findall(r"done after \S+ on h1", run.output)) == 8
 
 
-@pytest.mark.exhaustive
 def test_a_full_disk_of_the_launcher_is_named_and_no_host_is_blamed(lab3, tmp_path):
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", hosts=[1, 2], cores=2)
     (tmp_path / "out").mkdir()

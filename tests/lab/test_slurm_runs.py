@@ -39,7 +39,6 @@ def test_three_hosts(slurm3: Slurm, tmp_path: Path) -> None:
         assert all(run.nodes_on(f"h{i}") for i in (1, 2, 3))
 
 
-@pytest.mark.exhaustive
 def test_power_cut_of_a_slurm_node_is_detected_quickly(
     slurm3: Slurm, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -69,7 +68,7 @@ def test_power_cut_of_a_slurm_node_is_detected_quickly(
         assert run.wait_for_exit() == 4, run.output  # neither the launcher nor salloc hangs
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="eight jobs must train long enough to be hit by a power cut")
 def test_jobs_of_a_lost_slurm_node_move_to_other_hosts(slurm3: Slurm, tmp_path: Path) -> None:
     """Without ``--no-kill``, Slurm would end the allocation as soon as one node fails."""
     with Run(tmp_path / "here", SWEEP, "--executor", "inline", *STOP_ON_FAILURE) as inline_run:
@@ -85,7 +84,7 @@ def test_jobs_of_a_lost_slurm_node_move_to_other_hosts(slurm3: Slurm, tmp_path: 
         assert summarize_run(run) == summarize_run(inline_run)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="its job must outlast a checkpoint and a power cut under Slurm")
 def test_spread_job_restarts_without_a_lost_slurm_node(slurm3: Slurm, tmp_path: Path) -> None:
     experiment = finite_experiment(250)
     expected = run_undisturbed(tmp_path / "here", experiment)

@@ -111,7 +111,7 @@ def lab5():
     yield from provide_lab(5)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive(reason="it trains five algorithms on CIFAR-10 on five hosts")
 def test_the_command_of_the_readme_in_an_unequal_lab(lab5, tmp_path):
     """h3 is slow, h4's libraries round differently, h5 is off, and only the launcher has CIFAR-10."""
     if not Path(os.environ.get("DECENTRAL_DATA", ""), "cifar-10-batches-py").is_dir():
@@ -153,7 +153,6 @@ def test_the_command_of_the_readme_in_an_unequal_lab(lab5, tmp_path):
     assert read_models(out) == read_models(tmp_path / "alone")
 
 
-@pytest.mark.exhaustive
 def test_a_repetition_keeps_each_job_on_the_host_that_rounds_like_before(lab3, tmp_path):
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", hosts=[1, 2], cores=1)
     reordered = write_hosts(lab3, tmp_path / "reordered.toml", hosts=[2, 1], cores=1)
@@ -185,14 +184,14 @@ def test_a_run_continues_without_a_host_that_is_off_unless_it_needs_that_host(la
         assert not any(refused.folder.glob("out/*"))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("spread", ["runs", "nodes"])
 def test_no_job_fails_because_one_host_cannot_load_the_task(spread, lab3, tmp_path):
     (tmp_path / "picky.py").write_text(PICKY_TASK)
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     experiment = SWEEP.replace("quadratic", "picky:Picky").replace("nodes = 2", "nodes = 4")
     experiment = experiment.replace("degree = 1", "degree = 2")
-    with Run(tmp_path, experiment, "--hosts", hosts, "--spread", spread) as run:
+    with Run(tmp_path, experiment, "--hosts", hosts, "--spread", spread, "--seeds", "1,2,3,4") as run:
         assert run.wait_for_exit(300) == 0, run.output
     assert run.output.count("WARNING: host h2 may be faulty") == 1
     for job in run.manifest["jobs"]:

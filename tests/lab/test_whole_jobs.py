@@ -14,7 +14,7 @@ from tests.lab.launching import START_TIMEOUT_S, Run, has_active_job, summarize_
 from tests.support.lab_faults import STOP_ON_FAILURE
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.lab, pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 LONGER = "--set", "run.max_rounds=600", "--set", "run.test_after=300"
 """On a fast machine, a shorter inline job would end before the launcher gets its first logs."""
 
@@ -29,6 +29,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         return summarize_run(run)
 
 
+@pytest.mark.exhaustive(reason="eight jobs must train long enough to be hit by a power cut")
 @pytest.mark.parametrize("executor", ["processes", "inline"])
 def test_power_cut_during_a_sweep_does_not_change_results(
     executor: str, lab3: Lab, expected: dict[str, Any], tmp_path: Path

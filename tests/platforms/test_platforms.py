@@ -29,7 +29,6 @@ pytestmark = pytest.mark.timeout(2 * TIMEOUT_S)
 # On Linux, the other end-to-end tests already cover this machine.
 NATIVE = pytest.param("native", marks=pytest.mark.exhaustive if sys.platform == "linux" else pytest.mark.slow)
 MACOS = pytest.param("macos", marks=pytest.mark.slow)
-EXHAUSTIVE_MACOS = pytest.param("macos", marks=pytest.mark.exhaustive)
 WINE = pytest.param("wine", marks=pytest.mark.exhaustive)
 ARM = pytest.param("arm", marks=pytest.mark.exhaustive)
 
@@ -160,7 +159,6 @@ def test_readme_experiment_is_interrupted_and_resumed_with_the_same_models(
     check_report(run, "DivShare", "92.54", "D-PSGD", "86.64")
 
 
-@pytest.mark.parametrize("machine", [NATIVE, EXHAUSTIVE_MACOS, WINE, ARM], indirect=True)
 def test_sweep_uses_several_processes_and_is_reported_later(machine: Machine, folder: Path) -> None:
     machine.decentral(folder, "run sweep.toml --no-report --out runs")
     run = find_run(folder)
@@ -174,7 +172,6 @@ def test_sweep_uses_several_processes_and_is_reported_later(machine: Machine, fo
     check_report(run, *SWEEP_ACCURACIES)
 
 
-@pytest.mark.parametrize("machine", [NATIVE, EXHAUSTIVE_MACOS, WINE, ARM], indirect=True)
 def test_script_without_a_main_guard_runs_once(machine: Machine, folder: Path) -> None:
     options = ', executor="inline"' if machine.is_linux else ""
     (folder / "script.py").write_text(SCRIPT.format(options=options), encoding="utf-8")
@@ -184,7 +181,6 @@ def test_script_without_a_main_guard_runs_once(machine: Machine, folder: Path) -
     assert hash_models(find_run(folder)) == SWEEP_MODELS
 
 
-@pytest.mark.parametrize("machine", [NATIVE, WINE, ARM], indirect=True)
 def test_inline_training_by_torch_finishes(machine: Machine, folder: Path) -> None:
     """On ARM Linux, a job that is forked after torch has started its threads must not wait for them."""
     options = "--set train.compile=false --executor inline --no-report"
@@ -196,6 +192,7 @@ def test_inline_training_by_torch_finishes(machine: Machine, folder: Path) -> No
     assert list(map(float, accuracies)) == pytest.approx(list(map(float, SWEEP_ACCURACIES)), abs=0.5)
 
 
+@pytest.mark.exhaustive(reason="it needs Windows Python under Wine, which CI does not set up")
 @pytest.mark.parametrize("machine", [WINE], indirect=True)
 def test_pip_installs_from_a_clone_without_symlinks(machine: Machine, folder: Path) -> None:
     """The clone has the last commit, with the settings that Git for Windows uses by default."""

@@ -1,9 +1,10 @@
-"""Choose which cases of a parametrized test each tier runs."""
+"""Choose which cases of a test each tier runs, and check that CI reaches every test function."""
 
 from __future__ import annotations
 
+import ast
 import os
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Generator, Sequence
 from itertools import cycle, product
 from typing import Any
 
@@ -11,7 +12,8 @@ import pytest
 
 FULL = os.environ.get("DECENTRAL_FULL") == "1"
 """Whether the tests run their long versions, with more seeds, combinations and faults."""
-_ParameterSet = type(pytest.param())  # pytest does not export this class.
+MAX_ONLY_EXHAUSTIVE = 40
+"""The largest number of test functions of which CI may run no case."""
 
 
 def take_sample(cases: Sequence[Any], *, one_in: int) -> list[Any]:
@@ -48,27 +50,51 @@ def alternate(cases: Collection[Any], variants: Collection[Any], *, in_ci: int =
     ]
 
 
-def check_exhaustive_marks(test: str, marks: Iterable[pytest.Mark]) -> None:
-    """Fail if ``marks`` make the whole test exhaustive, but also choose some of its cases for CI.
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
+    """Check each test function while pytest still has all its cases, whatever the command line selects."""
+    collected = yield
+    if isinstance(collected, list) and collected and isinstance(collected[0], pytest.Function):
+        check_exhaustive_marks(collected)
+    return collected
 
-    Such a test looks as if CI ran these cases, although CI runs none. ``marks`` are those of the test
-    function, its class and its module.
+
+def check_exhaustive_marks(cases: Sequence[pytest.Function]) -> None:
+    """Fail unless CI runs one of ``cases``, or their test function states why CI cannot.
+
+    ``cases`` are all cases of one function. They get the marker ``only_exhaustive`` if the function states a
+    reason. Only a decorator of the function can state it, because one reason must not excuse a whole module.
     """
-    marks = list(marks)
-    if any(mark.name == "exhaustive" for mark in marks) and any(map(_chooses_cases, marks)):
+    own_marks = getattr(cases[0].function, "pytestmark", ())
+    if any(mark.name == "exhaustive" and mark.kwargs.get("reason") for mark in own_marks):
+        for case in cases:
+            case.add_marker("only_exhaustive")
+    elif all(case.get_closest_marker("exhaustive") for case in cases):
         pytest.fail(
-            f"{test} is marked exhaustive as a whole, so CI runs none of its cases, but it also marks single "
-            "cases as exhaustive. Remove either the mark of the whole test or the marks of the cases.",
+            f"CI runs no case of {cases[0].nodeid.partition('[')[0]}, because all its cases are marked "
+            "exhaustive. Give the function a small case without this mark. If that is impossible, decorate "
+            'the function with @pytest.mark.exhaustive(reason="...").',
             pytrace=False,
         )
 
 
-def _chooses_cases(mark: pytest.Mark) -> bool:
-    """Return whether ``mark`` makes single cases of a test exhaustive."""
-    if mark.name != "parametrize":
-        return mark.name == "exhaustive_repeats"
-    cases = mark.kwargs["argvalues"] if "argvalues" in mark.kwargs else mark.args[1]
-    if not isinstance(cases, Collection):  # Reading an iterator would leave no cases for pytest.
-        return False
-    parameters = [case for case in cases if isinstance(case, _ParameterSet)]
-    return any(each.name == "exhaustive" for case in parameters for each in case.marks)
+def list_only_exhaustive(source: str) -> list[str]:
+    """Return the names of the functions in the module ``source`` that state a reason to stay out of CI.
+
+    Raises:
+        ValueError: a reason is not in a function's decorator, so its functions cannot be counted.
+    """
+    nodes = list(ast.walk(ast.parse(source)))
+    decorated = {
+        decorator: node.name
+        for node in nodes
+        if isinstance(node, ast.FunctionDef)
+        for decorator in node.decorator_list
+    }
+    names = []
+    for node in nodes:
+        if isinstance(node, ast.Call) and node.keywords and "mark.exhaustive" in ast.unparse(node.func):
+            if node not in decorated:
+                raise ValueError(f"line {node.lineno}: state the reason in a decorator of the test function")
+            names.append(decorated[node])
+    return names

@@ -229,7 +229,7 @@ def test_a_checkpoint_is_not_used_if_its_logs_have_zeros(run: Path) -> None:
     assert LOGS[0] in problems[0]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_resume_runs_a_damaged_tuning_job_again(tmp_path: Path) -> None:
     run, _ = start(tmp_path, text=f'{EXPERIMENT}sweep."train.lr" = [0.01, 0.02]\ntune.seeds = [7]')
     damage(next(run.glob(f"tuning/*/seed-7/{LOGS[0]}")), "cut in the middle")

@@ -95,7 +95,7 @@ def test_an_invalid_grid_is_refused(line: str, message: str) -> None:
         expand(EXPERIMENT + line, "arm.A.algorithm=mosaic")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_tuning_chooses_from_each_grid_and_shows_every_arm(tmp_path: Path) -> None:
     changes = {"tune.seeds": [11], "arm.A.sweep": {"train.local_steps": [2, 4]}}
     run = dc.run(tomllib.loads(EXPERIMENT), set=changes, out=tmp_path, executor="inline", report=False)

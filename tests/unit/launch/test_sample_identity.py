@@ -129,7 +129,7 @@ def test_augmented_evaluation_gets_a_note(tmp_path: Path, code: str, override: s
     assert ("uses augmented samples" in collect_notes(load(tmp_path, code, override))) == is_noted
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("code", "is_noted"),
     [
@@ -168,7 +168,6 @@ def test_an_inline_run_compares_the_data_after_unseeded_draws_of_python(
     assert bool(sample_notes.describe_unseeded_data(job, "inline")) == is_compared
 
 
-@pytest.mark.exhaustive
 def test_an_unseeded_split_gets_a_note_and_is_not_resumed(tmp_path: Path) -> None:
     (tmp_path / "identity_task.py").write_text(TASK.format(SPLIT))
     (tmp_path / "e.toml").write_text(EXPERIMENT + "checkpoint.every = 2")

@@ -101,7 +101,6 @@ def test_a_wrong_name_is_refused(names: list[str], message: str) -> None:
         load(TUNED).select_arms(names)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_arms_are_tuned_and_run_as_in_the_whole_experiment() -> None:
     load(TUNED)

@@ -276,7 +276,7 @@ def test_keys_are_classified_as_scenarios_or_hyperparameters(line: str, expected
 LR_SWEEP = '"train.lr" = [0.001, 0.05]'
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_best_hyperparameter_is_reported_per_scenario(tmp_path: Path) -> None:
     """With noisy gradients, the smaller learning rate is better."""
     sweep = '"train.lr" = [0.05, 0.5]\n"data.noise" = [0.1, 2.0]'
@@ -298,7 +298,7 @@ def test_best_hyperparameter_is_reported_per_scenario(tmp_path: Path) -> None:
     assert not any("data.noise that was tried" in note for note in describe_boundary_optima(results))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_common_best_value_is_reported_once_and_summary_has_swept_keys(tmp_path: Path) -> None:
     run_folder, _ = run_cli(tmp_path, EXPERIMENT.replace(LR_SWEEP, f'{LR_SWEEP}\n"nodes" = [4, 6]'))
     results = read_run(run_folder)
@@ -312,7 +312,7 @@ def test_common_best_value_is_reported_once_and_summary_has_swept_keys(tmp_path:
     assert list(table["nodes"][table["row"] == "seed"]) == list(table["sweep.nodes"][table["row"] == "seed"])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_sweep_of_scenarios_only_compares_the_arms(tmp_path: Path) -> None:
     """Isolated nodes are worse on non-IID data, and not significantly different on IID data."""
     text = EXPERIMENT.replace(LR_SWEEP, '"data.heterogeneity" = [0.0, 5.0]')
@@ -329,7 +329,7 @@ def test_sweep_of_scenarios_only_compares_the_arms(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_extended_sweep_reuses_existing_jobs(tmp_path: Path) -> None:
     first, _ = run_cli(tmp_path, EXPERIMENT)
     extended = EXPERIMENT.replace("[0.001, 0.05]", "[0.001, 0.02, 0.05]").replace(
@@ -350,7 +350,7 @@ def test_extended_sweep_reuses_existing_jobs(tmp_path: Path) -> None:
     assert read_models(second) == read_models(recomputed)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_changed_or_damaged_jobs_are_not_reused(tmp_path: Path) -> None:
     first, _ = run_cli(tmp_path, EXPERIMENT)
     changed, _ = run_cli(tmp_path, EXPERIMENT, "--set", "train.batch=3")
@@ -381,7 +381,7 @@ class Own(ALGORITHM):
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_changed_custom_code_or_data_prevents_reuse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(tmp_path)
     weights, helper = tmp_path / "weights.npy", tmp_path / "own_helper.py"
@@ -450,7 +450,8 @@ def test_tuning_is_skipped_if_an_option_fixes_the_hyperparameter(tmp_path: Path)
     assert (experiment.tune, [arm.train.lr for arm in experiment.arms]) == (None, [0.1] * 4)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("text", [EXPERIMENT + TUNE, PER_SCENARIO], ids=["overall", "per scenario"])
 def test_killed_tuning_can_be_resumed(tmp_path: Path, text: str) -> None:
     """The launcher is killed during tuning. The resumed run gives the models of an uninterrupted run."""
@@ -475,7 +476,7 @@ def test_killed_tuning_can_be_resumed(tmp_path: Path, text: str) -> None:
     assert read_models(folder) == read_models(uninterrupted)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_an_arm_without_the_key_is_compared_with_every_value(tmp_path: Path) -> None:
     text = EXPERIMENT.replace(LR_SWEEP, '"fragments.count" = [1, 4]').replace("[1, 2]", "[1, 2, 3]")
     text = text.replace("fragments.count = 1\n", "")

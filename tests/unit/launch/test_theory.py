@@ -28,7 +28,7 @@ def test_closed_forms_have_the_published_values() -> None:
         assert (total - n) * (others**2 / total + self_weight**2) == pytest.approx(1)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_sampled_graphs_agree_with_the_theorems() -> None:
     """The references are the closed forms (docs/results/theory.md) and Fig. 2 of the Mosaic paper."""
     theorems = theory.evaluate_theorems(rounds=25)

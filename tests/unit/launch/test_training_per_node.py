@@ -78,7 +78,7 @@ def test_node_of_a_task_without_torch_equals_a_job_with_its_values(tmp_path: Pat
         assert models[node].tobytes() == same[node].tobytes()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_batched_and_exported_learners_give_the_same_bits_on_processes(tmp_path: Path) -> None:
     with closing(ClusterExecutor()) as executor:
         for compiled in (False, True):

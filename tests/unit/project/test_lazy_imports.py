@@ -23,7 +23,7 @@ print([name for name in sys.argv[2:] if name in sys.modules])
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_typical_run_imports_no_optional_modules(tmp_path: Path) -> None:
     command = [sys.executable, "-c", RUN_SCRIPT, str(tmp_path), *OPTIONAL_MODULES]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout

@@ -114,7 +114,8 @@ run = { max_rounds = 2, test_after = 1 }
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [

@@ -26,7 +26,7 @@ algorithm = "fedavg"
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_report_and_caption_name_the_arms(tmp_path: Path) -> None:
     (tmp_path / "after.toml").write_text(EXPERIMENT, encoding="utf-8")
     run = decentral.run(tmp_path / "after.toml", seeds=[1], executor="inline", out=tmp_path)

@@ -85,7 +85,7 @@ def test_every_node_has_every_series(tmp_path: Path) -> None:
     assert last["total_bytes"]["20"] == 40_000_000 + 40 * 120
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_export_handles_nodes_with_different_speeds_and_rare_sends(tmp_path: Path) -> None:
     (tmp_path / "work.toml").write_text(UNEVEN_EXPERIMENT)
     options = RunOptions(out=tmp_path / "runs", executor="inline", command=())

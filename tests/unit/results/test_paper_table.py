@@ -287,7 +287,7 @@ def test_no_warning_asks_for_a_regular_graph_that_would_be_refused(tmp_path):
         assert bool(describe_boundary_optima(run)) == warns
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_sweep_with_more_arms_than_one_byte_can_number_is_evaluated(tmp_path):
     levels = {("a", value): 0.9 if value == 129 else 0.6 for value in range(1, 131)}
     run = write_sweep(tmp_path / "run", "train.lr", levels, seeds=(1,)).logs

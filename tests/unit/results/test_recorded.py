@@ -247,7 +247,7 @@ def test_many_fields_with_odd_names_get_safe_files_and_a_note(tmp_path: Path) ->
     assert note == "<code>text</code>, <code>layer_9</code>, <code>layer_10</code>."
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_the_fields_of_built_in_algorithms_are_in_the_report(tmp_path: Path) -> None:
     arms = [
         {"name": "sgp", "algorithm": "sgp", "topology": "ring"},

@@ -65,7 +65,7 @@ def read_only_arms(folder: Path, copy: Path, *arms: str) -> Run:
     return read_run(copy)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("target", [None, 3.5])
 def test_adding_centralized_training_changes_no_other_result(
     target: float | None, folder: Path, tmp_path: Path

@@ -74,7 +74,7 @@ def test_the_last_line_says_where_the_report_is_or_how_to_write_it(
     assert last.endswith(f" report {other}")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_reporter_returns_the_terminal_summary(tmp_path: Path) -> None:
     folder = SyntheticRun(seeds=(1, 2)).write(tmp_path / "run")
     with reporter(folder) as write:
@@ -83,7 +83,7 @@ def test_reporter_returns_the_terminal_summary(tmp_path: Path) -> None:
     assert (folder / "report.html").exists()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_run_is_found_by_its_name_in_the_folder_of_runs(tmp_path: Path) -> None:
     SyntheticRun(seeds=(1,)).write(tmp_path / "mine")
     result = CliRunner().invoke(app, ["report", "mine", "--out", str(tmp_path)])

@@ -511,8 +511,8 @@ def test_headline_gives_the_interval_between_evaluations(run: Run, scores: Curve
     assert build_headline(with_curves(run, scores)) == sentence
 
 
-@pytest.mark.exhaustive
-@settings(deadline=None, max_examples=60)
+@pytest.mark.slow
+@settings(deadline=None)
 @given(
     true=st.lists(st.tuples(st.integers(1, 40), st.integers(1, 40)), min_size=1, max_size=2),
     every=st.tuples(st.integers(1, 9), st.integers(1, 9)),

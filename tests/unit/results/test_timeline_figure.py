@@ -121,7 +121,7 @@ def drawn_figures(run: Run) -> set[str]:
     return {plot.name for plot in plots(run) if plot.draw(run)}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_uninformative_figures_are_omitted(tmp_path: Path, run: Run) -> None:
     assert drawn_figures(run) >= NETWORK_FIGURES
     plain = read_run(SyntheticRun(seeds=(1,)).write(tmp_path / "plain"))

@@ -247,7 +247,7 @@ def test_invalid_batch_file_is_refused(tmp_path: Path, content: bytes) -> None:
         read_cifar_file(path, b"labels", 10)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_real_cifar10_loads_and_trains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = os.environ.get("DECENTRAL_DATA")
     if folder is None or not (Path(folder) / "cifar-10-batches-py/test_batch").is_file():

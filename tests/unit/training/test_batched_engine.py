@@ -84,7 +84,7 @@ def test_traced_step_is_bit_identical_to_the_untraced_step(
     assert train_groups(load_uncompiled(), sgd, [range(NODES)]) == before
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_tracing_a_step_does_not_import_sympy() -> None:
     program = """
 import sys, numpy as np

@@ -282,7 +282,7 @@ def test_initial_weights_depend_on_the_seed_alone():
     assert loaded.initial(1).tolist() == first.tolist() != loaded.initial(2).tolist()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_longer_sweep_reuses_the_runs_of_a_users_model(tmp_path):
     """The trials for the new batch size must not change what identifies the earlier runs."""
     (tmp_path / "users_file.py").write_text(USERS_FILE)
@@ -398,7 +398,7 @@ if __name__ == "__main__":
 ONE_ARM = EXPERIMENT.partition("[[arm]]")[0]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_every_run_of_a_script_inspects_the_model_again(tmp_path):
     (tmp_path / "flips.toml").write_text(ONE_ARM)
     (tmp_path / "users_file.py").write_text(USERS_FILE)

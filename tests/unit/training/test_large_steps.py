@@ -62,12 +62,11 @@ def test_the_outcome_of_a_long_comparison_is_cached(factor, tmp_path, monkeypatc
     assert "a new outcome" in choose_engine(make_mlp(4, partial(nn.LeakyReLU, 0.2))).reason
 
 
-@pytest.mark.exhaustive
 def test_rounding_in_a_deep_model_passes_the_comparison():
     assert choose_engine(MODELS["mobilenet-v2"]) == ("compiled", None)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("name", ["0.0.weight", "9.1.0.weight", "19.2.weight"])
 def test_a_wrong_gradient_in_a_deep_model_fails_the_comparison(name, monkeypatch):
     monkeypatch.setattr(selection, "code_folder", lambda: None)

@@ -111,7 +111,7 @@ def test_a_folder_a_binary_and_an_unreadable_file_are_refused(tmp_path):
         assert _PROBLEM.fullmatch(problem), problem
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_refusing_imports_no_torch_and_starts_no_process(write, tmp_path):
     text = BASE.replace("degree = 4", "degree = 3").replace("nodes = 16", "nodes = 15")
     script = """

@@ -257,7 +257,7 @@ def _muffliato_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
     sys.modules.pop("my_muffliato", None)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.usefixtures("_muffliato_module")
 def test_muffliato_runs_with_the_documented_class() -> None:
     document, _ = convert_ini(MUFFLIATO, "testingMuffliato.py", "-ps", "8", "-is", "6")

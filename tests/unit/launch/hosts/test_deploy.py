@@ -285,7 +285,7 @@ def test_custom_python_and_folder_names_with_special_characters_work(lab: Lab) -
     assert "DECENTRAL_CACHE" not in usual.environment
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_incompatible_python_gets_packages_from_pip(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """A folder with one wheel serves as the package index. Without that folder, deployment fails."""
     monkeypatch.setattr(
@@ -458,7 +458,8 @@ for module in pkgutil.iter_modules(decentral.__path__, "decentral."):
     subprocess.run([sys.executable, "-P", "-c", program], check=True, cwd=ROOT)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("algorithm", ["topk", "sgp"])
 def test_match_comm_needs_no_launcher_only_modules_on_agents(
     algorithm: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -241,7 +241,7 @@ def test_a_package_that_fails_on_the_host_is_refused(lab: Lab, site: Path) -> No
         lab.deploy(lab.host("h1"), user_modules=UserModules(required=("fake_task",)))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_incompatible_python_gets_compiled_packages_from_pip(
     lab: Lab, site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

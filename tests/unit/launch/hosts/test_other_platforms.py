@@ -108,7 +108,7 @@ def remove_venv(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("decentral.launch.hosts.hosts.HostKind.python_candidates", lambda *_: [str(python)])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_the_launcher_downloads_for_hosts_without_pip(
     lab: Lab, site: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,7 +122,8 @@ def test_the_launcher_downloads_for_hosts_without_pip(
     assert lab.messages == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("online", [True, False])
 def test_pip_on_the_host_is_tried_first(online: bool, lab: Lab, site: Path, index: Path) -> None:
     host = lab.host("h1")

@@ -32,7 +32,7 @@ def find_different_stages(results: Any) -> list[str]:
     return [stage for stage, verdict in compare_stages(results).items() if verdict == "different"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_this_machine_reproduces_the_reference_and_keeps_no_files(sockets: Path) -> None:
     """If the results have changed on purpose, run ``python -m tests.regression.doctor``.
@@ -59,7 +59,8 @@ def test_this_machine_reproduces_the_reference_and_keeps_no_files(sockets: Path)
     assert [*sockets.iterdir()] == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("old", "new", "stages"),

@@ -47,7 +47,8 @@ topology = "ring"
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_every_job_is_composed_once(executor: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Worker processes cannot compose a job again, because they do not import the module that does so."""
@@ -65,7 +66,7 @@ def test_every_job_is_composed_once(executor: str, tmp_path: Path, monkeypatch: 
     assert compose_counts.total() == 8
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_parts_of_a_run_are_combined_by_reuse(tmp_path: Path) -> None:
     """The tasks of a job array split a run in this way. Each part can also be resumed."""
     (tmp_path / "grid.toml").write_text(GRID, encoding="utf-8")

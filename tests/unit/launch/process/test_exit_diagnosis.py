@@ -154,7 +154,8 @@ def test_out_of_memory_exceptions_are_recognized(error: BaseException, memory: b
     assert summarize_error(error).startswith("ran out of memory") is memory
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     "allocation", ["numpy.zeros(1 << 40, dtype=numpy.int8)", "torch.empty(1 << 40)", "bytes(1 << 40)"]
 )

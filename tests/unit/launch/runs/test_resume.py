@@ -370,7 +370,7 @@ def test_manifest_with_different_jobs_is_rejected(interrupted_run: Path) -> None
 
 
 class TestCommandLine:
-    @pytest.mark.exhaustive
+    @pytest.mark.slow
     def test_resume_command_and_resume_flag_both_work(self, interrupted_run: Path, finished: Path) -> None:
         result = CliRunner().invoke(
             app, ["resume", interrupted_run.name, "--out", str(interrupted_run.parent)]
@@ -422,7 +422,7 @@ checkpoint = { every = 2 }
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_resume_keeps_the_training_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A run that fell back to torch keeps using torch. A run with compiled steps needs them to resume."""
 

@@ -168,7 +168,7 @@ def test_resumed_job_is_identical(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert_resume_is_identical(make_arm("dpsgd", **train), tmp_path, monkeypatch)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_state_moves_between_trainers_without_changing_a_bit(tmp_path: Path) -> None:
     arm = make_arm("dpsgd", optimizer=f"{MODULE}:Scattered", schedule=SEQUENCE, lr=[0.1, 0.2, 0.05, 0.1])
     with closing(ClusterExecutor()) as executor:

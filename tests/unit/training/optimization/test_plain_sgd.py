@@ -28,7 +28,7 @@ assert actual.equal(train(lambda parameters: torch.optim.SGD(parameters, **setti
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_sgd_equals_torch_without_importing_its_compiler() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -91,7 +91,7 @@ def test_own_steps_follow_the_rounds(tmp_path):
     np.testing.assert_allclose(result.models[0], run_torch_fedavg("halving", [3] * 4), atol=1e-5)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.linux
 def test_node_processes_follow_the_rounds(tmp_path, processes):
     result = run(

@@ -178,13 +178,14 @@ def test_initial_weights_are_the_same_without_avx2() -> None:
 
 
 @on_the_reference
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_every_possible_radius_and_angle_is_rounded_as_in_torch() -> None:
-    """Compare normal numbers until each of the 2^24 uniform numbers has been a radius and an angle."""
+@pytest.mark.parametrize("fraction", [0.1, pytest.param(1.0, marks=pytest.mark.exhaustive)])
+def test_every_possible_radius_and_angle_is_rounded_as_in_torch(fraction: float) -> None:
+    """Compare normal numbers until ``fraction`` of the 2^24 uniform numbers have been radii and angles."""
     seen, size = np.zeros((2, 1 << 24), bool), 1 << 14
     first, second = torch.Generator().manual_seed(0), torch.Generator().manual_seed(0)
-    while not seen.all():
+    while np.count_nonzero(seen) < fraction * seen.size:
         for _ in range(500):
             unit, expected = torch.rand(size, generator=first).numpy(), torch.randn(size, generator=second)
             assert to_normal(unit, 0, 1).tobytes() == expected.numpy().tobytes()

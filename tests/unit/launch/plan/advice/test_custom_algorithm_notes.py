@@ -41,7 +41,7 @@ def test_arms_with_a_server_ignore_only_the_top_level_topology(tmp_path: Path) -
         load(tmp_path, arms + 'topology = "ring"\n')
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_repeats
 @pytest.mark.slow
 @pytest.mark.parametrize("max_rounds", [None, 5])
 def test_only_a_true_round_limit_is_announced(

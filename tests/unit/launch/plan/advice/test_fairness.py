@@ -104,7 +104,8 @@ def test_equal_conditions_get_no_warning(tmp_path: Path, text: str) -> None:
     assert describe_unequal_jobs(study.jobs, study.experiment) == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("text", "subject", "names"),
     [
@@ -148,7 +149,7 @@ UNEQUAL_ON_PURPOSE = {
 }
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_shipped_experiments_are_unequal_only_on_purpose(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,7 +69,7 @@ def test_the_baseline_gets_the_cores_that_the_other_arm_does_not_need() -> None:
     assert "about 8," in note.text
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_validate_shows_the_note(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(system, "count_cores", lambda: 4)
     path = tmp_path / "long.toml"

@@ -215,7 +215,8 @@ class TestCommands:
         Path("hosts.txt").write_text("server.invalid\n")
         assert "WARNING" not in call("validate", "--hosts", "hosts.txt")
 
-    @pytest.mark.exhaustive
+    @pytest.mark.slow
+    @pytest.mark.exhaustive_repeats
     @pytest.mark.parametrize("executor", ["inline", "processes"])
     def test_free_memory_limits_the_simultaneous_jobs(self, call, executor: str, monkeypatch) -> None:
         running = []
