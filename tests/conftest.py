@@ -36,11 +36,9 @@ from tests.support import systems  # noqa: E402
 from tests.support.paths import ROOT  # noqa: E402
 from tests.support.shared_executor import processes  # noqa: E402
 from tests.support.tiers import pytest_pycollect_makeitem  # noqa: E402
-from tests.support.warm_python import python_servers, warm_python  # noqa: E402
 
 # Make these fixtures available to every test. tests/lab/README.md explains those for emulated hosts.
 __all__ = ["lab3", "lab10", "processes", "slurm3", "ten_hosts", "three_hosts", "three_nodes"]
-__all__ += ["python_servers", "warm_python"]
 __all__ += ["pytest_pycollect_makeitem"]  # This hook checks that CI reaches every test function.
 
 SESSION_VARIABLE = "DECENTRAL_TEST_SESSION"
