@@ -18,10 +18,14 @@ ALWAYS_HIDDEN = ("/tmp", "/var/tmp", "/home", "/root", "/srv", "/mnt", "/media")
 def python_folders() -> list[str]:
     """Return the folders of the running Python and its virtual environment.
 
-    System folders are left out, because every host sees them anyway.
+    System folders are left out, because every host sees them anyway. The exception is /var/tmp.
     """
     folders = {str(Path(prefix).resolve()) for prefix in (sys.prefix, sys.base_prefix)}
-    return sorted(folder for folder in folders if Path(folder).parts[1] not in SYSTEM_FOLDERS)
+    return sorted(
+        folder
+        for folder in folders
+        if Path(folder).parts[1] not in SYSTEM_FOLDERS or folder.startswith("/var/tmp/")
+    )
 
 
 def hidden_folders() -> list[str]:
