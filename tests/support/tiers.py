@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import os
 from collections.abc import Collection, Generator, Sequence
 from itertools import cycle, product
@@ -14,6 +13,7 @@ FULL = os.environ.get("DECENTRAL_FULL") == "1"
 """Whether the tests run their long versions, with more seeds, combinations and faults."""
 MAX_ONLY_EXHAUSTIVE = 40
 """The largest number of test functions of which CI may run no case."""
+_EXCUSED = pytest.StashKey[set[str]]()
 
 
 def take_sample(cases: Sequence[Any], *, one_in: int) -> list[Any]:
@@ -51,50 +51,33 @@ def alternate(cases: Collection[Any], variants: Collection[Any], *, in_ci: int =
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
-    """Check each test function while pytest still has all its cases, whatever the command line selects."""
-    collected = yield
-    if isinstance(collected, list) and collected and isinstance(collected[0], pytest.Function):
-        check_exhaustive_marks(collected)
-    return collected
+def pytest_pycollect_makeitem(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    """Fail unless CI runs a case of the collected test function, or the function states why CI cannot.
 
-
-def check_exhaustive_marks(cases: Sequence[pytest.Function]) -> None:
-    """Fail unless CI runs one of ``cases``, or their test function states why CI cannot.
-
-    ``cases`` are all cases of one function. They get the marker ``only_exhaustive`` if the function states a
-    reason. Only a decorator of the function can state it, because one reason must not excuse a whole module.
+    This hook sees all cases of the function, whatever the command line selects. A reason counts only in a
+    decorator of the function, so that one reason cannot excuse a whole module.
     """
+    cases = yield
+    if not (isinstance(cases, list) and cases and isinstance(cases[0], pytest.Function)):
+        return cases
+    test = cases[0].nodeid.partition("[")[0]
     own_marks = getattr(cases[0].function, "pytestmark", ())
     if any(mark.name == "exhaustive" and mark.kwargs.get("reason") for mark in own_marks):
         for case in cases:
             case.add_marker("only_exhaustive")
+        excused = collector.config.stash.setdefault(_EXCUSED, set())
+        excused.add(test)
+        if len(excused) > MAX_ONLY_EXHAUSTIVE:
+            pytest.fail(
+                f"More than {MAX_ONLY_EXHAUSTIVE} test functions state a reason to stay out of CI. List them "
+                "with pytest --collect-only -m only_exhaustive, and give one of them a small case.",
+                pytrace=False,
+            )
     elif all(case.get_closest_marker("exhaustive") for case in cases):
         pytest.fail(
-            f"CI runs no case of {cases[0].nodeid.partition('[')[0]}, because all its cases are marked "
-            "exhaustive. Give the function a small case without this mark. If that is impossible, decorate "
-            'the function with @pytest.mark.exhaustive(reason="...").',
+            f"CI runs no case of {test}, because all its cases are marked exhaustive. Give the function a "
+            "small case without this mark. If that is impossible, decorate the function with "
+            '@pytest.mark.exhaustive(reason="...").',
             pytrace=False,
         )
-
-
-def list_only_exhaustive(source: str) -> list[str]:
-    """Return the names of the functions in the module ``source`` that state a reason to stay out of CI.
-
-    Raises:
-        ValueError: a reason is not in a function's decorator, so its functions cannot be counted.
-    """
-    nodes = list(ast.walk(ast.parse(source)))
-    decorated = {
-        decorator: node.name
-        for node in nodes
-        if isinstance(node, ast.FunctionDef)
-        for decorator in node.decorator_list
-    }
-    names = []
-    for node in nodes:
-        if isinstance(node, ast.Call) and node.keywords and "mark.exhaustive" in ast.unparse(node.func):
-            if node not in decorated:
-                raise ValueError(f"line {node.lineno}: state the reason in a decorator of the test function")
-            names.append(decorated[node])
-    return names
+    return cases
