@@ -82,6 +82,7 @@ TASKS: dict[str, tuple[dict[str, Any], float, float]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("task", TASKS if FULL else ["digits", "movielens"])

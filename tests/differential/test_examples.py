@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import runpy
-import subprocess
-import sys
 from collections.abc import Collection
 from contextlib import chdir
 from pathlib import Path
@@ -19,6 +17,7 @@ from tests.differential import plain_methods as plain
 from tests.regression.runs import read_header, rewind
 from tests.support.paths import ROOT
 from tests.support.torch_examples import TORCH_EXAMPLES
+from tests.support.user_programs import call_in_this_process
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -180,9 +179,7 @@ def resume_arms(run: Path, names: Collection[str]) -> Any:
     jobs = [run / name / f"seed-{plain.SEED}" for name in names]
     headers = [*map(read_header, jobs)]
     rewind(run, names)
-    command = [sys.executable, "-m", "decentral", "resume", str(run), "--no-report"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    call_in_this_process(run.parent, "resume", run, "--no-report")
     assert [*map(read_header, jobs)] == headers, "a job was restarted instead of resumed"
     return decentral.read(run)
 
@@ -192,13 +189,13 @@ def read_models(run: Any, arm: str) -> np.ndarray:
     return np.stack([models[node] for node in range(plain.NODES)])
 
 
-def read_results(run: Any) -> dict[str, tuple[bytes, list[Any]]]:
+def read_results(run: Any, names: Collection[str] = EXAMPLES) -> dict[str, tuple[bytes, list[Any]]]:
     """Return the final models and the learning curves of each example."""
     curves = run.scores.sort_values(["node", "time_s", "round"])
     columns = ["node", "round", "time_s", "loss", "sent_bytes"]
     return {
         name: (read_models(run, name).tobytes(), curves.loc[curves["arm"] == name, columns].values.tolist())
-        for name in EXAMPLES
+        for name in names
     }
 
 
@@ -247,9 +244,11 @@ def test_example_without_one_of_its_terms_differs_from_the_reference(
 
 
 @pytest.mark.linux
-def test_processes_give_the_same_bits(folder: Path, inline: Any) -> None:
-    run = run_arms(folder, [describe_arm(name, name) for name in EXAMPLES], "processes")
-    assert read_results(run) == read_results(inline)
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("names", [["pens", "divshare_measured"], EXAMPLES], ids=["two", "all"])
+def test_processes_give_the_same_bits(names: Collection[str], folder: Path, inline: Any) -> None:
+    run = run_arms(folder, [describe_arm(name, name) for name in names], "processes")
+    assert read_results(run, names) == read_results(inline, names)
 
 
 def test_resumed_jobs_give_the_same_bits(folder: Path, inline: Any) -> None:

@@ -118,7 +118,8 @@ def test_active_settings_equal_a_numpy_loop(tmp_path):
 @pytest.mark.exhaustive_repeats
 @pytest.mark.linux
 @pytest.mark.parametrize("queues", [{}, {"queue_ms": 50.0}], ids=str)
-def test_the_same_bits_everywhere_with_torch_and_batch_norm(queues, tmp_path, monkeypatch):
+@pytest.mark.parametrize("way", ["resumed", "processes", "hosts"])
+def test_the_same_bits_everywhere_with_torch_and_batch_norm(way, queues, tmp_path, monkeypatch):
     links = {"fast_mbps": 0.1, "stragglers": 2, "straggler_factor": 10.0, "sd_mbps": 0.0, "min_mbps": 0.001}
     links |= {"tcp": True, "contention": "both", **queues}
     settings = make_arm(
@@ -133,8 +134,10 @@ def test_the_same_bits_everywhere_with_torch_and_batch_norm(queues, tmp_path, mo
     run(settings, tmp_path / "inline")
     inline = read_reproducible_output(JobFolder(tmp_path / "inline"))
     assert any(line.get("arrivals") for line in inline)
-    for name, arguments in {"processes": (), "hosts": (make_loopback_hosts(2), LocalStarter())}.items():
-        with closing(ClusterExecutor(*arguments)) as executor:
-            run(settings, tmp_path / name, executor=executor)
-        assert read_reproducible_output(JobFolder(tmp_path / name)) == inline
-    assert_resume_is_identical(settings, tmp_path / "resumed", monkeypatch)
+    if way == "resumed":
+        assert_resume_is_identical(settings, tmp_path / way, monkeypatch)
+        return
+    hosts = (make_loopback_hosts(2), LocalStarter()) if way == "hosts" else ()
+    with closing(ClusterExecutor(*hosts)) as executor:
+        run(settings, tmp_path / way, executor=executor)
+    assert read_reproducible_output(JobFolder(tmp_path / way)) == inline

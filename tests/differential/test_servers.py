@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
-import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,15 +11,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-import decentral
 from decentral.errors import ConfigError
 from decentral.results.analysis.compare import summarize_jobs
 from decentral.results.analysis.target_times import traffic_to_target
 from decentral.results.reporting.headline import summarize_for_terminal
 from tests.differential import plain_methods as plain
 from tests.differential import plain_servers as reference
-from tests.differential.test_examples import TASK, TOLERANCE, run_arms
-from tests.regression.runs import read_header, rewind
+from tests.differential.test_examples import TASK, TOLERANCE, resume_arms, run_arms
 from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -244,11 +240,4 @@ def test_processes_give_the_same_bits(folder: Path, inline: Any) -> None:
 
 def test_resumed_jobs_give_the_same_bits(folder: Path, inline: Any) -> None:
     run = run_servers(folder, ARMS, "inline", checkpoint={"every": 3})
-    jobs = [run.folder / name / f"seed-{plain.SEED}" for name in REFERENCES]
-    headers = [*map(read_header, jobs)]
-    rewind(run.folder, REFERENCES)
-    command = [sys.executable, "-m", "decentral", "resume", str(run.folder), "--no-report"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert [*map(read_header, jobs)] == headers, "a job was restarted instead of resumed"
-    assert read_results(decentral.read(run.folder)) == read_results(inline)
+    assert read_results(resume_arms(run.folder, REFERENCES)) == read_results(inline)

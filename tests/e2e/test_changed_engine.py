@@ -11,7 +11,7 @@ from torch.nn.utils import prune
 import decentral
 from decentral import task
 from tests.regression.runs import rewind
-from tests.support.user_programs import PROGRAM, run_command
+from tests.support.user_programs import call_in_this_process
 
 pytestmark = pytest.mark.timeout(400)
 MODEL = """
@@ -62,8 +62,8 @@ def test_a_job_restarts_if_its_checkpoint_does_not_fit(reason, tmp_path):
         (tmp_path / "changed_model.py").write_text(MODEL.format(line=line, more=more))
 
     def run(out):
-        run_command(
-            tmp_path, *PROGRAM, "run", "changed.toml", "--executor=inline", "--no-report", f"--out={out}"
+        call_in_this_process(
+            tmp_path, "run", "changed.toml", "--executor=inline", "--no-report", f"--out={out}"
         )
         return next((tmp_path / out).iterdir())
 
@@ -72,7 +72,7 @@ def test_a_job_restarts_if_its_checkpoint_does_not_fit(reason, tmp_path):
     stored = run("stored")
     rewind(stored, ["dpsgd"])
     write_model(**CHANGES[reason])
-    assert reason in run_command(tmp_path, *PROGRAM, "resume", stored, "--current-code", "--no-report")
+    assert reason in call_in_this_process(tmp_path, "resume", stored, "--current-code", "--no-report")
     resumed, fresh = (decentral.read(each).models("dpsgd", 1) for each in (stored, run("fresh")))
     np.testing.assert_array_equal([*resumed.values()], [*fresh.values()])
     assert len([*stored.glob("dpsgd/seed-1/before-*/nodes")]) == 1

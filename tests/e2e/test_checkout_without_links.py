@@ -42,7 +42,9 @@ def read_package(wheel: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.slow
-def test_wheel_has_every_source_file_and_page(checkout: Path, tmp_path: Path) -> None:
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("links", [False, pytest.param(True, marks=pytest.mark.linux)])
+def test_wheel_has_every_source_file_and_page(links: bool, checkout: Path, tmp_path: Path) -> None:
     """The wheel is built from the source distribution, so the test covers both."""
     patterns = ["decentral/**/*.py", "docs/**/*.md", "launch/experiments/**/*.toml"]
     patterns += ["results/reporting/templates/*"]
@@ -53,20 +55,14 @@ def test_wheel_has_every_source_file_and_page(checkout: Path, tmp_path: Path) ->
         for pattern in patterns
         for path in checkout.glob(pattern)
     }
-    with tarfile.open(build(checkout, "sdist")) as archive:
+    source = copy_checkout(tmp_path / "linked", links=True) if links else checkout
+    with tarfile.open(build(source, "sdist")) as archive:
         archive.extraction_filter = lambda member, _: member
         archive.extractall(tmp_path / "unpacked")
     (unpacked,) = (tmp_path / "unpacked").iterdir()
     package = read_package(build(unpacked, "wheel"))
     assert sorted(package) == sorted(expected)
     assert package == expected
-
-
-@pytest.mark.linux
-@pytest.mark.slow
-def test_wheel_is_the_same_with_and_without_links(checkout: Path, tmp_path: Path) -> None:
-    linked = copy_checkout(tmp_path / "linked", links=True)
-    assert read_package(build(checkout, "wheel")) == read_package(build(linked, "wheel"))
 
 
 @pytest.mark.slow
@@ -84,17 +80,11 @@ def test_editable_installation_uses_the_files_of_the_checkout(checkout: Path, tm
 
 
 @pytest.mark.slow
-@pytest.mark.linux
-def test_agent_starts_in_the_checkout(checkout: Path) -> None:
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("executor", [pytest.param("processes", marks=pytest.mark.linux), "inline"])
+def test_a_run_works_and_is_repeated_after_a_change_in_a_linked_folder(executor: str, checkout: Path) -> None:
     (checkout / "tiny.toml").write_text(EXPERIMENT)
-    run_python(checkout, "-m", "decentral", "run", "tiny.toml", "--no-report", "--executor", "processes")
-    assert len([*checkout.glob("results/runs/tiny-*/**/*.npy")]) == 4
-
-
-@pytest.mark.slow
-def test_inline_run_is_repeated_after_a_change_in_a_linked_folder(checkout: Path) -> None:
-    (checkout / "tiny.toml").write_text(EXPERIMENT)
-    command = ("-m", "decentral", "run", "tiny.toml", "--no-report", "--executor", "inline", "--reuse")
+    command = ("-m", "decentral", "run", "tiny.toml", "--no-report", "--executor", executor, "--reuse")
     run_python(checkout, *command)
     assert len([*checkout.glob("results/runs/tiny-*/**/*.npy")]) == 4
     assert "reused" in run_python(checkout, *command)

@@ -132,7 +132,7 @@ def test_first_example_takes_at_most_25_lines() -> None:
     assert len(lines) + len(["decentral run my.toml"]) <= 25
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="it trains each model of the manual twice, including one with peft")
 @pytest.mark.timeout(600)
 @pytest.mark.filterwarnings("ignore")  # peft's warnings are not under test
 @pytest.mark.linux

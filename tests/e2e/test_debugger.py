@@ -66,7 +66,7 @@ EXPERIMENT = """
 name = "debug"
 nodes = 3
 seeds = [1]
-data = "digits"
+data = "quadratic"
 algorithm = "mine:Mine"
 train = { lr = 0.01, batch = 5, local_steps = 4 }
 run = { max_rounds = 4, test_after = 2, save_models = true }

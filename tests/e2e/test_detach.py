@@ -157,8 +157,8 @@ def test_detached_tuning_and_repetition_keep_one_log_each(long_run: LongRun) -> 
         "--set",
         "run.max_rounds=9",
     )
-    digits = ("--set", 'data={name="digits", validation=0.1}')
-    started = long_run.call("run", long_run.file, *DETACH, "--executor", "inline", *tuned, *digits)
+    data = ("--set", 'data={name="quadratic", validation=0.2}')
+    started = long_run.call("run", long_run.file, *DETACH, *tuned, *data)
     assert started.returncode == 0, started.stderr
     run = long_run.run
     followed = call("logs", "--follow", "-n", "100", run)

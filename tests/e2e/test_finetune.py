@@ -28,7 +28,7 @@ data = {{ name = "pretrained_text", model = "{0}/language", text = "{0}", tokens
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="each of its processes needs seconds to import transformers")
 @pytest.mark.timeout(600)
 @pytest.mark.linux
 def test_finetuning_is_bit_identical_inline_and_on_processes(tmp_path: Path) -> None:

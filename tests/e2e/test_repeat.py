@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -16,7 +15,7 @@ import pytest
 from tests.support.folder_hosts import Lab
 from tests.support.paths import ROOT
 from tests.support.released_runs import unpack
-from tests.support.user_programs import ENVIRONMENT, PROGRAM
+from tests.support.user_programs import ENVIRONMENT, PROGRAM, call_in_this_process
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 BASE = """
@@ -152,16 +151,20 @@ def test_a_moved_run_and_its_repetition_are_repeated(run: Path, tmp_path: Path) 
     assert copies == read_files(run / "files")
     assert (second / "experiment.toml").read_text() == (run / "experiment.toml").read_text()
     shutil.rmtree(run)
-    assert "identical: 2 of 2" in call(tmp_path, "repeat", second, "--executor", "inline", *QUIET)
+    assert "identical: 2 of 2" in call_in_this_process(
+        tmp_path, "repeat", second, "--executor", "inline", *QUIET
+    )
 
 
 def test_the_stored_experiment_file_runs_and_the_moved_run_resumes(run: Path, tmp_path: Path) -> None:
     expected = read_files(run, "*.npy")
     write_files(run, {"tables/one.txt": "1.5"})  # only `repeat` restores the working folder
-    call(run, "run", "experiment.toml", "--executor", "inline", "--no-report", "--out", tmp_path / "again")
+    call_in_this_process(
+        run, "run", "experiment.toml", "--executor", "inline", "--no-report", "--out", tmp_path / "again"
+    )
     assert read_files(next(tmp_path.glob("again/*")), "*.npy") == expected
     shutil.rmtree(run / "ring")
-    assert "has changed" not in call(run, "resume", ".", "--no-report")
+    assert "has changed" not in call_in_this_process(run, "resume", ".", "--no-report")
     assert {name: content for name, content in read_files(run, "*.npy").items()} == expected
 
 
@@ -169,7 +172,7 @@ def test_different_results_are_measured(run: Path, tmp_path: Path) -> None:
     manifest = read_manifest(run)
     manifest["hosts"][0]["cpu"] = "Abacus"
     (run / "manifest.json").write_text(json.dumps(manifest))
-    output = call(tmp_path, "repeat", run, *QUIET, code=7, FACTOR="1.25")
+    output = call_in_this_process(tmp_path, "repeat", run, *QUIET, code=7, FACTOR="1.25")
     largest = max(np.abs(np.load(path)).max() for path in run.glob("ring/*/models/*"))
     assert (
         f"ring seed 7: different\n  3 of 3 final models differ, by up to {largest / 4:.2g} in a parameter "
@@ -182,15 +185,17 @@ def test_different_results_are_measured(run: Path, tmp_path: Path) -> None:
 def test_a_comparison_with_a_new_run_names_the_changed_settings(run: Path, tmp_path: Path) -> None:
     write_files(run, {"tables/one.txt": "1.5"})
     options = ("--executor", "inline", "--no-report", "--out", tmp_path / "again")
-    call(run, "run", "experiment.toml", *options, "--set", "arm.ring.train.lr=0.0123")
-    output = call(tmp_path, "repeat", run, "--compare", next(tmp_path.glob("again/*")), code=7)
+    call_in_this_process(run, "run", "experiment.toml", *options, "--set", "arm.ring.train.lr=0.0123")
+    output = call_in_this_process(
+        tmp_path, "repeat", run, "--compare", next(tmp_path.glob("again/*")), code=7
+    )
     assert 'before, 0.0123 now, which concerns "ring"' in output
 
 
 def test_changed_copies_are_refused(run: Path, tmp_path: Path) -> None:
     (run / "files/code/exp/parts/inner.py").write_text("FACTOR = 1")
     (run / "files/code/lib/extra.py").unlink()
-    output = call(tmp_path, "repeat", run, *QUIET, code=2)
+    output = call_in_this_process(tmp_path, "repeat", run, *QUIET, code=2)
     assert "inner.py: has changed since the run started" in output
     assert "extra.py: cannot be read" in output
     assert list(run.parent.iterdir()) == [run]
@@ -200,11 +205,13 @@ def test_unfinished_jobs_are_run_but_not_compared(run: Path, tmp_path: Path) -> 
     manifest = read_manifest(run)
     manifest["jobs"][1]["state"] = "interrupted"
     (run / "manifest.json").write_text(json.dumps(manifest))
-    output = call(tmp_path, "repeat", run, *QUIET, code=8)
+    output = call_in_this_process(tmp_path, "repeat", run, *QUIET, code=8)
     assert "line seed 7: not comparable\n  the original has not finished" in output
     (second,) = tmp_path.glob("runs/own-*")
     assert read_manifest(second)["state"] == "done"
-    assert "1 identical, 1 not comparable" in call(tmp_path, "repeat", run, "--compare", second, code=8)
+    assert "1 identical, 1 not comparable" in call_in_this_process(
+        tmp_path, "repeat", run, "--compare", second, code=8
+    )
 
 
 def test_a_tuned_run_with_reused_jobs_is_repeated_from_the_start(tmp_path: Path) -> None:
@@ -224,12 +231,14 @@ compute = { time_per_round = 0.001 }
 """
     write_files(project, {"exp.toml": BASE + experiment, "rates.json": PROJECT["rates.json"]})
     for _ in range(2):
-        call(project, "run", "exp.toml", "--set", "data.validation=0.2", "--executor", "inline", *QUIET)
+        call_in_this_process(
+            project, "run", "exp.toml", "--set", "data.validation=0.2", "--executor", "inline", *QUIET
+        )
     reusing = max(project.glob("runs/*"))
     assert all(job["taken_from"] for job in read_manifest(reusing)["jobs"])
     (tmp_path / "runs").mkdir()
     run = move_away(reusing, project).rename(tmp_path / "runs" / "moved")
-    assert "identical: 4 of 4 jobs" in call(tmp_path, "repeat", run, *QUIET)
+    assert "identical: 4 of 4 jobs" in call_in_this_process(tmp_path, "repeat", run, *QUIET)
     (second,) = tmp_path.glob("runs/own-*")
     for folder in (second, second / "tuning"):
         assert [job["taken_from"] for job in read_manifest(folder)["jobs"]] == [None, None]
@@ -242,23 +251,23 @@ def test_large_files_are_linked_and_a_part_stays_a_part(tmp_path: Path) -> None:
     experiment = BASE + 'algorithm = "method:ALGORITHM"\ntopology = "ring"\nseeds = [1, 2]\nfiles = ["data"]'
     write_files(project, {"exp.toml": experiment, "method.py": module, "data/small": "1"})
     (project / "data" / "large").write_bytes(bytes(11 << 20))
-    call(project, "run", "exp.toml", "--part", "2/2", "--executor", "inline", *QUIET)
+    call_in_this_process(project, "run", "exp.toml", "--part", "2/2", "--executor", "inline", *QUIET)
     data = (project / "data").rename(tmp_path / "elsewhere")
     run = move_away(next(project.glob("runs/*")), project)
     assert [*read_files(run / "files" / "code")] == ["method.py"]
-    output = call(tmp_path, "repeat", run, *QUIET, code=2)
+    output = call_in_this_process(tmp_path, "repeat", run, *QUIET, code=2)
     assert f"because it is large, and which is missing here; put it at {tmp_path / 'data'}" in output
     data.rename(tmp_path / "data")
-    assert "identical: 1 of 1 jobs" in call(tmp_path, "repeat", run, *QUIET)
+    assert "identical: 1 of 1 jobs" in call_in_this_process(tmp_path, "repeat", run, *QUIET)
     assert len([*tmp_path.glob("data/*")]) == 2
 
 
 def test_a_released_run_says_which_module_it_needs(tmp_path: Path) -> None:
     unpack("4ed473b", tmp_path / "old")
-    output = call(tmp_path, "repeat", "old/own", *QUIET, code=2)
+    output = call_in_this_process(tmp_path, "repeat", "old/own", *QUIET, code=2)
     assert "has no copy of your module my_file, and the module was not found" in output
     (tmp_path / "my_file.py").write_text("edited = True")
-    assert "is another version" in call(tmp_path, "repeat", "old/own", *QUIET, code=2)
+    assert "is another version" in call_in_this_process(tmp_path, "repeat", "old/own", *QUIET, code=2)
 
 
 def test_a_released_run_without_modules_is_repeated(tmp_path: Path) -> None:
@@ -316,15 +325,16 @@ def test_a_custom_task_and_optimizer_are_repeated_on_a_host(
     project = tmp_path / "project"
     write_files(project, TORCH_PROJECT)
     np.save(project / "x.npy", np.random.default_rng(0).normal(size=(40, 4)))
-    call(project, "run", "exp.toml", "--executor", "inline", *QUIET)
+    call_in_this_process(project, "run", "exp.toml", "--executor", "inline", *QUIET)
     run = move_away(next(project.glob("runs/*")), project)
     assert sorted(read_files(run / "files" / "code")) == ["steps.py", "task.py", "x.npy"]
     lab = Lab(tmp_path / "hosts", ROOT, monkeypatch, hidden=False)
     lab.host("a")
     (tmp_path / "hosts.toml").write_text(f'[[host]]\nname = "a"\npython = "{sys.executable}"\n')
-    ssh = os.environ["DECENTRAL_SSH"]
-    output = call(tmp_path, "repeat", run, "--hosts", "hosts.toml", *QUIET, DECENTRAL_SSH=ssh)
+    output = call_in_this_process(tmp_path, "repeat", run, "--hosts", "hosts.toml", *QUIET)
     assert "identical: 1 of 1" in output
     (second,) = tmp_path.glob("runs/*")
     assert read_manifest(second)["data"] == read_manifest(run)["data"]
-    assert "checksum of the data of task:TASK" in call(tmp_path, "repeat", run, *QUIET, code=7, FACTOR="2")
+    assert "checksum of the data of task:TASK" in call_in_this_process(
+        tmp_path, "repeat", run, *QUIET, code=7, FACTOR="2"
+    )

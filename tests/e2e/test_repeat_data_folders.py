@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.support.user_programs import ENVIRONMENT, PROGRAM
+from tests.support.user_programs import call_in_this_process
 
 METHOD = """
 import importlib.metadata, os
@@ -35,10 +34,10 @@ FILES = {
 }
 
 
-def call(folder: Path, *words: str) -> str:
-    command = [*PROGRAM, *words, "--executor", "inline", "--no-report", "--out", "runs"]
-    result = subprocess.run(command, cwd=folder, env=ENVIRONMENT, capture_output=True, text=True, check=False)
-    return result.stdout + result.stderr
+def call(folder: Path, *words: str, code: int = 0) -> str:
+    return call_in_this_process(
+        folder, *words, "--executor", "inline", "--no-report", "--out", "runs", code=code
+    )
 
 
 @pytest.mark.slow
@@ -56,4 +55,4 @@ def test_listed_folders_are_linked_or_requested(tmp_path: Path) -> None:
     (tmp_path / "texts/index.txt").write_text("new")  # the copy takes precedence
     assert "The results are identical" in call(tmp_path, "repeat", str(runs[0]))
     (tmp_path / "images").rename(tmp_path / "gone")
-    assert f"missing here; put it at {tmp_path / 'images'}" in call(tmp_path, "repeat", str(runs[0]))
+    assert f"missing here; put it at {tmp_path / 'images'}" in call(tmp_path, "repeat", str(runs[0]), code=2)

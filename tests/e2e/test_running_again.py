@@ -83,11 +83,15 @@ pathlib.Path("helper.py").write_text("from decentral.tasks.synthetic import Quad
 manifest = train().folder / "manifest.json"
 manifest.write_text(manifest.read_text().replace(dc.__version__, "0.4.0"))
 train(seeds=[8])
+experiment |= {"compute": {"time_per_round": "measured"}}
+train(out="measured")
+train(out="measured")
 """
     output = run_script(tmp_path, code)
     for cause in ("different settings or data", "another value of seeds", "module helper in"):
         assert cause in output
     assert "another version of decentral (0.4.0) made the earlier run" in output
+    assert "starts a new run: 1 of 1 jobs can never be reused" in output
     assert "resuming" not in output
     assert len([*tmp_path.glob("out/*")]) == 5
 
@@ -107,11 +111,6 @@ assert report.read_text() == "kept"
     assert "is still running" in run_script(tmp_path, "fail()")
 
 
-def test_a_job_without_an_identity_starts_again(tmp_path: Path) -> None:
-    output = run_script(tmp_path, "experiment['compute'] = {'time_per_round': 'measured'}\ntrain()\ntrain()")
-    assert "starts a new run: 1 of 1 jobs can never be reused" in output
-
-
 def test_both_stages_of_a_tuning_continue_with_batch_norm_and_client_sampling(tmp_path: Path) -> None:
     code = """
 import numpy as np
@@ -126,8 +125,8 @@ experiment |= {"data": {"name": TASK, "validation": 0.2}, "sweep": {"train.lr": 
                "tune": {"seeds": [101]}}
 options = {"set": {"algorithm.clients": 3}}
 """
-    run_script(tmp_path, code + "fail(stop='1 6 fail', **options)")
-    second = """
+    first = """
+fail(stop="1 6 fail", **options)
 real = resume.run_after_tuning
 def stop_in_second_stage(*arguments):
     os.environ["STOP"] = "1 6 fail"
@@ -135,7 +134,7 @@ def stop_in_second_stage(*arguments):
 resume.run_after_tuning = stop_in_second_stage
 fail(**options)
 """
+    assert "resuming from checkpoint" in run_script(tmp_path, code + first)
+    second = "assert read_models(train(**options)) == read_models(train(out='whole', **options))"
     assert "resuming from checkpoint" in run_script(tmp_path, code + second)
-    third = "assert read_models(train(**options)) == read_models(train(out='whole', **options))"
-    assert "resuming from checkpoint" in run_script(tmp_path, code + third)
     assert len([*tmp_path.glob("out/*")]) == 1

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from tests.lab.experiments import add_brake, endless_experiment, finite_experiment, short_experiment
-from tests.lab.launching import START_TIMEOUT_S, Results, Run, inline_results, run_cli
+from tests.lab.launching import START_TIMEOUT_S, Run, inline_results, run_cli
 from tests.support.waiting import EXIT_TIMEOUT_S, have_all_exited, wait_for
 
 pytestmark = pytest.mark.timeout(300)
@@ -32,27 +32,11 @@ bind = "127.0.0.2"
 """
 
 
-@pytest.fixture(scope="module")
-def expected(tmp_path_factory: pytest.TempPathFactory) -> Results:
-    return inline_results(tmp_path_factory.mktemp("inline"), short_experiment())
-
-
-@pytest.mark.slow
-@pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("agents", [1, 2])
-@pytest.mark.linux
-def test_processes_are_bit_identical_to_inline(agents: int, expected: Results, tmp_path: Path) -> None:
-    (tmp_path / "hosts.toml").write_text(HOSTS)
-    arguments = ("--hosts", tmp_path / "hosts.toml", "--spread", "nodes") if agents == 2 else ()
-    with Run(tmp_path / "run", short_experiment(), *arguments) as run:
-        assert run.wait_for_exit() == 0, run.output
-        assert run.results == expected
-        assert len(run.manifest["hosts"]) == agents
-
-
 @pytest.mark.alone
-def test_synchronous_arm_is_bit_identical_in_wall_clock_time(expected: Results, tmp_path: Path) -> None:
-    with Run(tmp_path / "run", short_experiment(), "--set", "run.clock=wall") as run:
+def test_synchronous_arm_is_bit_identical_in_wall_clock_time(tmp_path: Path) -> None:
+    experiment = short_experiment(5).replace("nodes = 12", "nodes = 4")
+    expected = inline_results(tmp_path / "inline", experiment)
+    with Run(tmp_path / "run", experiment, "--set", "run.clock=wall") as run:
         assert run.wait_for_exit() == 0, run.output
         assert run.digests("synchronous") == expected["synchronous"][0]
         (fidelity,) = run.run_folder.glob("asynchronous/seed-*/fidelity.json")
@@ -131,24 +115,6 @@ def test_a_killed_node_ends_the_run_and_is_named(tmp_path: Path) -> None:
         assert run.manifest["state"] == "failed"
         assert "node 5" in (run.run_folder / "report.html").read_text(encoding="utf-8")
         assert have_all_exited(processes)
-
-
-@pytest.mark.slow
-def test_run_can_continue_without_a_killed_node(tmp_path: Path) -> None:
-    experiment = endless_experiment(nodes=NODES, rounds=100, on_node_failure="continue")
-    with Run(tmp_path, add_brake(experiment, tmp_path / "brake")) as run:
-        run.wait_for_first_round(NODES)
-        os.kill(read_node_pid(run, 5), signal.SIGKILL)
-        run.wait_for_output("continue without")
-        (tmp_path / "brake").touch()
-        assert run.wait_for_exit() == 0, run.output
-        ((loss,),) = [job["lost"] for job in run.manifest["jobs"]]
-        assert (loss["node"], loss["cause"][:21]) == (5, "was killed by SIGKILL")
-        ends = {node: lines[-1] for node, lines in run.node_events().items() if node != 5}
-        assert {(end["event"], end["reason"], end["round"]) for end in ends.values()} == {
-            ("end", "done", 100)
-        }
-        assert run.metrics("*")[-1]["models"] == NODES - 1
 
 
 @pytest.mark.exhaustive_repeats

@@ -84,19 +84,22 @@ def run_script(folder: Path, code: str, *, macos: bool = True) -> str:
     return output
 
 
-def test_classes_of_a_script_with_threads_reach_the_workers(tmp_path: Path) -> None:
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("compare", [False, True])
+def test_classes_of_a_script_with_threads_reach_the_workers(compare: bool, tmp_path: Path) -> None:
     """The workers also see the value that the script has assigned in another module."""
     code = """
 threading.Thread(target=threading.Event().wait, daemon=True).start()
 print("the script runs")
 settings = {"algorithm": Shrink, "data": {"name": TASK, "partition": "iid"}}
-assert train(**settings) == train([1], **settings) + train([2], **settings)
+models = train([1], **settings)
 """
+    code += "assert train(**settings) == models + train([2], **settings)" * compare
     output = run_script(tmp_path, START + TASK.replace("SEED", "0") + ALGORITHM + code)
     assert output.count("the script runs") == 1
     calls = (tmp_path / "calls.txt").read_text(encoding="utf-8").splitlines()
-    # The three runs have four jobs in total, and three trial runs each. All of them have three nodes.
-    assert calls == ["shrinks by 0.5 in a worker"] * (4 + 3 * 3) * 3
+    # Each run has a job for each seed, and three trial runs. All of them have three nodes.
+    assert calls == ["shrinks by 0.5 in a worker"] * (4 + 3 * 3 if compare else 1 + 3) * 3
     assert "one at a time" not in output
 
 
@@ -111,7 +114,7 @@ def edit_then_start(*arguments):
         pathlib.Path(name).write_text("raise SystemExit")
     return real_child(*arguments)
 spawned.SpawnedChild = edit_then_start
-train(algorithm="edited:Mine", data="quadratic")
+train([1], algorithm="edited:Mine", data="quadratic")
 """
     assert "one at a time" not in run_script(tmp_path, START + code)
 
@@ -119,12 +122,12 @@ train(algorithm="edited:Mine", data="quadratic")
 def test_launcher_runs_the_jobs_that_workers_cannot_rebuild(tmp_path: Path) -> None:
     (tmp_path / "my_task.py").write_text(TASK.replace("SEED", "None"), encoding="utf-8")
     code = """
-train()
+train([1])
 quadratic = {"name": "quadratic", "partition": "iid"}
 experiment["data"] = quadratic
 
 """
-    unpicklable = "config.lock = threading.Lock()\ntrain(algorithm=Shrink)\n"
+    unpicklable = "config.lock = threading.Lock()\ntrain([1], algorithm=Shrink)\n"
     output = run_script(tmp_path, START + code + ALGORITHM + unpicklable)
     causes = [line for line in output.splitlines() if "jobs now run one at a time" in line]
     expected = ["gives other results in a new process", "_thread.lock"]

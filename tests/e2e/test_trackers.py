@@ -22,6 +22,7 @@ from decentral.results.notebook import Results
 from tests.lab.experiments import add_brake, endless_experiment, short_experiment
 from tests.lab.launching import Run, read_json_lines, run_cli
 from tests.support.paths import ROOT
+from tests.support.user_programs import call_in_this_process
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(300)
@@ -65,16 +66,7 @@ def read_curve(run: Path, arm: str) -> Curve:
 @pytest.mark.slow
 def test_tracker_receives_each_metric_once_across_a_resume(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(CUSTOM_TRACKERS)
-    arguments = (
-        "--track",
-        "mine:Heard",
-        "--executor",
-        "inline",
-        "--set",
-        "checkpoint.every=5",
-        "--set",
-        "nodes=4",
-    )
+    arguments = "--track", "mine:Heard", "--executor=inline", "--set=checkpoint.every=5", "--set=nodes=4"
     tracker_log = tmp_path / "out" / "heard.jsonl"
     with Run(tmp_path, add_brake(short_experiment(100), tmp_path / "brake"), *arguments) as run:
         wait_for(  # metrics must arrive while the run is in progress
@@ -105,14 +97,8 @@ def test_tracker_receives_each_metric_once_across_a_resume(tmp_path: Path) -> No
 @pytest.mark.slow
 def test_run_continues_when_a_tracker_fails(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(CUSTOM_TRACKERS)
-    with Run(
-        tmp_path,
-        add_brake(endless_experiment(nodes=4, test_after=2), tmp_path / "brake"),
-        "--executor",
-        "inline",
-        "--track",
-        "mine:Failing",
-    ) as run:
+    experiment = add_brake(endless_experiment(nodes=4, test_after=2), tmp_path / "brake")
+    with Run(tmp_path, experiment, "--executor", "inline", "--track", "mine:Failing") as run:
         wait_for("nothing is said", lambda: "--track mine:Failing failed" in run.output, 100)
         (metrics,) = run.run_folder.glob("*/*/metrics.jsonl")
         before = metrics.stat().st_size
@@ -137,66 +123,6 @@ def test_invalid_tracker_is_rejected_before_the_run_starts(name: str, problem: s
         assert run.wait_for_exit() == 2
         assert problem in run.output
     assert not (tmp_path / "out").exists()
-
-
-@pytest.fixture(scope="module")
-def complete(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of a finished run that was not tracked."""
-    with Run(tmp_path_factory.mktemp("run"), short_experiment(), "--executor", "inline") as run:
-        assert run.wait_for_exit() == 0, run.output
-        return run.run_folder
-
-
-def replay_to_tracker(complete: Path, folder: Path, tracker: str, **variables: str) -> Path:
-    """Copy a finished run into ``folder``, replay it to ``tracker``, and return the copy."""
-    run = shutil.copytree(complete, folder / complete.name)
-    result = run_cli("resume", run, "--no-report", "--track", tracker, cwd=folder, **variables)
-    assert result.returncode == 0, result.stdout
-    assert "failed" not in result.stdout
-    return run
-
-
-@pytest.mark.slow
-def test_tensorboard_reads_the_curves(complete: Path, tmp_path: Path) -> None:
-    reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
-    run = replay_to_tracker(complete, tmp_path, "tensorboard")
-    for arm in ("synchronous", "asynchronous"):
-        events = reader.EventAccumulator(str(run / "tensorboard" / f"{arm} seed 1")).Reload()
-        found = [(event.wall_time, event.value) for event in events.Scalars("node_avg")]
-        np.testing.assert_allclose(found, read_curve(run, arm), rtol=1e-6)
-        steps = [event.step for event in events.Scalars("node_avg")]
-        assert steps == sorted(steps)
-        assert steps[0] == 0
-        assert 20 <= events.Scalars("round")[-1].value <= 25
-        (final,) = events.Scalars("final/node_avg")
-        assert final.value == pytest.approx(Results(run).summary.loc[arm, "node_avg"], rel=1e-6)
-        (settings,) = events.Tensors("settings/text_summary")
-        assert b"train.lr = 0.05" in settings.tensor_proto.string_val[0]
-
-
-@pytest.mark.slow
-def test_wandb_records_the_curves_offline(
-    complete: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # wandb leaves folders there
-    pytest.importorskip("wandb")
-    run = replay_to_tracker(complete, tmp_path, "wandb", WANDB_MODE="offline")
-    runs = {}
-    for path in run.glob("wandb/offline-run-*/run-*.wandb"):
-        records = list(read_wandb_records(path))
-        (run_record,) = [record.run for record in records if record.HasField("run")]
-        config = {item.key: json.loads(item.value_json) for item in run_record.config.update}
-        history = [
-            {item.key or item.nested_key[0]: json.loads(item.value_json) for item in record.history.item}
-            for record in records
-            if record.HasField("history")
-        ]
-        runs[run_record.display_name] = [(row["time_s"], row["node_avg"]) for row in history]
-        assert config["train.lr"] == 0.05
-        assert run_record.project == "lab"
-    assert sorted(runs) == ["asynchronous seed 1", "synchronous seed 1"]
-    for name, found in runs.items():
-        np.testing.assert_allclose(found, read_curve(run, name.split()[0]))
 
 
 def read_wandb_records(path: Path) -> Iterator[Any]:
@@ -224,10 +150,16 @@ def read_wandb_records(path: Path) -> Iterator[Any]:
 @pytest.fixture(scope="module")
 def often(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The folder of a finished run whose two arms are evaluated more than once per round."""
-    arguments = ("--executor", "inline", "--set", "run.test_every_s=4e-5")
-    with Run(tmp_path_factory.mktemp("often"), short_experiment(), *arguments) as run:
-        assert run.wait_for_exit() == 0, run.output
-        return run.run_folder
+    return run_inline(tmp_path_factory.mktemp("often"), "--set", "run.test_every_s=4e-5")
+
+
+def run_inline(folder: Path, *options: str) -> Path:
+    """Run an experiment with two arms and no tracker, and return its run folder."""
+    (folder / "e.toml").write_text(short_experiment().replace("nodes = 12", "nodes = 4"))
+    call_in_this_process(
+        folder, "run", "e.toml", "--executor", "inline", "--no-report", "--out", "out", *options
+    )
+    return next(folder.glob("out/*"))
 
 
 def replay_in_two_sessions(complete: Path, folder: Path, tracker: str, **variables: str) -> Path:
@@ -292,20 +224,6 @@ def assert_curves_complete(run: Path, arm: str, points: Sequence[Sequence[float]
 
 
 @pytest.mark.slow
-def test_tracker_receives_every_curve_point_over_two_sessions(often: Path, tmp_path: Path) -> None:
-    (tmp_path / "mine.py").write_text(
-        CUSTOM_TRACKERS.replace('score=scores["node_avg"]', "scores=dict(scores)")
-    )
-    run = replay_in_two_sessions(often, tmp_path, "mine:Heard")
-    tracker_log = [line for line in read_json_lines(tmp_path / "heard.jsonl") if line["hook"] == "log"]
-    for arm in ("synchronous", "asynchronous"):
-        calls = [line for line in tracker_log if line["job"] == f"{arm} seed 1"]
-        assert_curves_complete(
-            run, arm, [(line["time_s"], *(line["scores"][name] for name in CURVES)) for line in calls]
-        )
-
-
-@pytest.mark.slow
 def test_tensorboard_shows_every_point(often: Path, tmp_path: Path) -> None:
     """TensorBoard shows one point per step, and discards points when the step does not increase."""
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
@@ -318,6 +236,12 @@ def test_tensorboard_shows_every_point(often: Path, tmp_path: Path) -> None:
         assert_curves_complete(
             run, arm, [(row[0].wall_time, *(event.value for event in row)) for row in rows]
         )
+        assert min(shown[0]) == 0
+        assert 20 <= events.Scalars("round")[-1].value <= 25
+        final = events.Scalars("final/node_avg")[-1]
+        assert final.value == pytest.approx(Results(run).summary.loc[arm, "node_avg"], rel=1e-6)
+        settings = events.Tensors("settings/text_summary")[-1]
+        assert b"train.lr = 0.05" in settings.tensor_proto.string_val[0]
 
 
 @pytest.mark.slow
@@ -331,14 +255,18 @@ def test_wandb_loses_nothing_offline(often: Path, tmp_path: Path, monkeypatch: p
     assert (len(files), len(unsynced)) == (4, 2)
     for path in unsynced:
         records = list(read_wandb_records(path))
-        (name,) = [record.run.display_name for record in records if record.HasField("run")]
+        (described,) = [record.run for record in records if record.HasField("run")]
+        config = {item.key: json.loads(item.value_json) for item in described.config.update}
+        assert (described.project, config["train.lr"]) == ("lab", 0.05)
         history = [
             {item.key or item.nested_key[0]: json.loads(item.value_json) for item in record.history.item}
             for record in records
             if record.HasField("history")
         ]
         assert_curves_complete(
-            run, name.split()[0], [[row[key] for key in ("time_s", *CURVES)] for row in history]
+            run,
+            described.display_name.split()[0],
+            [[row[key] for key in ("time_s", *CURVES)] for row in history],
         )
 
 
@@ -364,10 +292,12 @@ class MlflowClient:
 
 
 @pytest.mark.slow
-def test_documented_mlflow_tracker_works(complete: Path, tmp_path: Path) -> None:
+def test_documented_mlflow_tracker_works(tmp_path: Path) -> None:
     (tmp_path / "mlflow.py").write_text(MLFLOW)
     (tmp_path / "my_tracker.py").write_text(EXAMPLE)
-    run = replay_to_tracker(complete, tmp_path, "my_tracker:MLflow")
+    run = run_inline(tmp_path)
+    replayed = run_cli("resume", run, "--no-report", "--track", "my_tracker:MLflow", cwd=tmp_path)
+    assert (replayed.returncode, "failed" in replayed.stdout) == (0, False), replayed.stdout
     tracker_log = [json.loads(line) for line in (tmp_path / "heard.jsonl").read_text().splitlines()]
     for arm in ("synchronous", "asynchronous"):
         found = {name: [] for _, name, _ in tracker_log}

@@ -49,7 +49,7 @@ def check_results(summary: Any, folder: Path) -> None:
     assert (folder / "accuracy.pdf").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="it runs the tutorial's experiments at their full size")
 def test_the_tutorial_works_when_followed_literally(tmp_path: Path) -> None:
     activated = {**ENVIRONMENT, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     name = f"tutorial-{os.getpid()}"  # The runs are in the checkout, beside those of the user.
@@ -65,7 +65,7 @@ def test_the_tutorial_works_when_followed_literally(tmp_path: Path) -> None:
     assert summary["time_to_target"].idxmax() == "D-PSGD"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="it runs the notebook's experiments at their full size")
 def test_the_notebook_runs(kernel: Any, tmp_path: Path) -> None:
     for cell in CODE_CELLS:
         reply = kernel.execute_interactive("".join(cell["source"]), timeout=600)["content"]

@@ -63,20 +63,20 @@ def test_auto_says_why_it_cannot_use_a_gpu(machine: Machine, old: str, cause: st
 
 @pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(("old", "cause"), [("driver", "driver 580"), ("gpu", "compute capability 7.0")])
-def test_the_error_and_doctor_name_the_cause(machine: Machine, old: str, cause: str) -> None:
+@pytest.mark.parametrize("command", ["run --no-report --out out", "doctor"])
+def test_the_error_and_doctor_name_the_cause(machine: Machine, command: str, old: str, cause: str) -> None:
     machine.write({"gpu": EAGER})
     variables = {"STRICT_GPU_OLD": old, "CUDA_VISIBLE_DEVICES": "0"}
-    for output in (
-        machine.fail("processes", exit_code=3, **variables),
-        machine.call("doctor", "gpu.toml", exit_code=3, **variables),
-    ):
-        assert cause in output
-        assert "Older CUDA drivers" in output
-        assert "install a CUDA build" not in output
+    output = machine.call(*command.split(), "gpu.toml", exit_code=3, **variables)
+    assert cause in output
+    assert "Older CUDA drivers" in output
+    assert "install a CUDA build" not in output
 
 
-def test_an_old_gpu_beside_a_new_one_is_left_out(machine: Machine) -> None:
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("executor", ["inline", "processes"])
+def test_an_old_gpu_beside_a_new_one_is_left_out(machine: Machine, executor: str) -> None:
     machine.write({"gpu": EAGER})
-    output, folder, _ = run(machine, "processes", STRICT_GPU_OLD="gpu")
+    output, folder, _ = run(machine, executor, STRICT_GPU_OLD="gpu")
     assert "leaves out a GPU" in output
     assert read_jobs(folder)["gpu"].entry["devices"] == {"localhost": "cuda:1"}

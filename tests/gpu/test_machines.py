@@ -16,6 +16,8 @@ from tests.support.folder_hosts import SSH
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 ON_GPU = {"train.device": "cuda"}
 ADAM = {"data.name": "gpu_tasks:BATCH_NORM", "train.optimizer": {"name": "Adam", "eps": 1e-3}}
+MOMENTUM = {"data.name": "gpu_tasks:BATCH_NORM", "train.momentum": 0.9}
+"""Unlike Adam, it needs no import of torch's compiler, which takes seconds in each process."""
 
 
 def test_the_test_gpu_computes_and_refuses_like_cuda(machine: Machine) -> None:
@@ -43,23 +45,20 @@ def test_arms_of_one_run_use_their_own_devices(machine: Machine, executor: str) 
         "numpy": fixed | {"data.name": "quadratic", "train.device": "auto"},
         "measured": measured | {"train.device": "auto", "run.max_rounds": 1},
     }
+    if executor == "processes":
+        arms["wall"] = ADAM | {"run.clock": "wall"}
     machine.write(arms)
     run = machine.run(executor)
     jobs = read_jobs(run)
     assert jobs["second"].entry["devices"] == {"localhost": "cuda:1"}
     assert jobs["numpy"].entry["devices"] == {"localhost": "cpu"}
-    np.testing.assert_allclose(jobs["second"].models, jobs["cpu"].models, atol=1e-5)
+    for name in jobs.keys() & {"cpu", "wall"}:
+        np.testing.assert_allclose(jobs["second"].models, jobs[name].models, atol=1e-5)
     log = run / jobs["measured"].entry["folder"] / "nodes/000.jsonl"
     (first_round,) = [
         each for each in map(json.loads, log.read_text().splitlines()) if each["event"] == "round"
     ]
     assert first_round["time_s"] >= 2 * 0.05  # Each of the two steps waits for the GPU.
-
-
-def test_real_time_arm_runs_beside_a_gpu_arm(machine: Machine) -> None:
-    machine.write({"wall": ADAM | {"run.clock": "wall"}, "gpu": ADAM | ON_GPU})
-    jobs = read_jobs(machine.run("processes"))
-    np.testing.assert_allclose(jobs["wall"].models, jobs["gpu"].models, atol=1e-5)
 
 
 def test_hidden_gpu_is_refused(machine: Machine) -> None:
@@ -140,13 +139,14 @@ def write_host(machine: Machine) -> None:
 
 def test_inline_jobs_use_the_gpus_of_a_host(machine: Machine) -> None:
     write_host(machine)
-    machine.write({"one": ADAM | ON_GPU, "two": ADAM | ON_GPU, "cpu": ADAM})
+    machine.write({"one": MOMENTUM | ON_GPU, "two": MOMENTUM | ON_GPU, "cpu": MOMENTUM})
     jobs = read_jobs(machine.run("inline", "--hosts", "hosts.toml"))
     assert [job.entry["devices"]["gpu1"] for job in jobs.values()] == ["cuda:0", "cuda:1", "cpu"]
     assert jobs["one"].bits == jobs["two"].bits
     np.testing.assert_allclose(jobs["one"].models, jobs["cpu"].models, atol=1e-5)
 
 
+@pytest.mark.exhaustive(reason="it runs twice on two hosts, which each load torch in several processes")
 def test_hosts_with_and_without_a_gpu_share_a_run(machine: Machine) -> None:
     write_host(machine)
     with (machine.folder / "hosts.toml").open("a") as file:
@@ -162,8 +162,15 @@ def test_hosts_with_and_without_a_gpu_share_a_run(machine: Machine) -> None:
     assert "round differently" not in output
 
 
-def test_doctor_compares_each_gpu_with_the_cpu(machine: Machine) -> None:
-    rows = [line for line in machine.call("doctor").splitlines() if "strict test GPU" in line]
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("where", ["host", "this machine"])
+def test_doctor_compares_each_gpu_with_the_cpu(machine: Machine, where: str) -> None:
+    arguments = ()
+    if where == "host":
+        write_host(machine)
+        machine.write({"gpu": ON_GPU})
+        arguments = "gpu.toml", "--hosts", "hosts.toml"
+    rows = [line for line in machine.call("doctor", *arguments).splitlines() if "strict test GPU" in line]
     assert len(rows) == 2
     assert all("equal up to rounding" in row for row in rows)
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import shutil
 import tomllib
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -23,14 +25,18 @@ from tests.support.torch_examples import TORCH_EXAMPLES, copy_torch_examples
 pytestmark = pytest.mark.timeout(1800)
 ADAM = {"name": "Adam", "eps": 1e-3}
 """With the default eps, Adam turns a rounding error in a gradient near zero into a whole step."""
+Experiment = tuple[dict[str, dict], dict]
+"""The settings of each arm by name, and the settings that all arms share."""
 
 
-def compare_with_cpu(machine: Machine, arms: dict[str, dict], common: dict = COMMON) -> dict[str, JobResult]:
-    """Run the ``arms`` without a GPU and in four ways with GPUs, and return the last results."""
+def compare_with_cpu(
+    machine: Machine, arms: dict[str, dict], common: dict = COMMON, executors=("inline", "processes")
+) -> dict[str, JobResult]:
+    """Run the ``arms`` without a GPU, and run and resume them with GPUs. Return the last results."""
     machine.write(arms, common)
     on_cpu = read_jobs(machine.run("inline", STRICT_GPU="0"))
     results = []
-    for executor in ("inline", "processes"):
+    for executor in executors:
         run = machine.run(executor, "--set", "train.device=cuda", "--set", "checkpoint.every=1")
         results.append(read_jobs(run))
         folders = {name: run / job.entry["folder"] for name, job in results[-1].items()}
@@ -60,8 +66,8 @@ def custom(task: str, **train) -> dict:
 
 @pytest.mark.slow
 @pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("count", [2, None], ids=["two arms", "all arms"])
-def test_optimizers_and_custom_tasks(count: int | None, machine: Machine) -> None:
+@pytest.mark.parametrize("is_small", [True, False], ids=["two arms inline", "all arms"])
+def test_optimizers_and_custom_tasks(is_small: bool, machine: Machine) -> None:
     arms = {
         "digits": {"train.momentum": 0.9},
         "three together": custom("SMALL", momentum=0.9, together=3),
@@ -73,7 +79,10 @@ def test_optimizers_and_custom_tasks(count: int | None, machine: Machine) -> Non
     arms |= {
         name: custom(name) for name in ("WEIGHTED", "NORMALIZED", "NOISY", "SKLEARN", "ON_DEVICE", "PADDED")
     }
-    jobs = compare_with_cpu(machine, dict([*arms.items()][:count]))
+    if is_small:
+        jobs = compare_with_cpu(machine, dict([*arms.items()][:2]), executors=["inline"])
+    else:
+        jobs = compare_with_cpu(machine, arms)
     expected = {
         "digits": ("batched", 4, 512),
         "three together": ("batched", 3, 256),
@@ -93,8 +102,7 @@ def test_optimizers_and_custom_tasks(count: int | None, machine: Machine) -> Non
         }
 
 
-@pytest.mark.exhaustive(reason="it compares five runs with many models")
-def test_other_features(machine: Machine) -> None:
+def prepare_other_features(machine: Machine) -> Experiment:
     arms = {
         "fused": custom("BATCH_NORM", optimizer=ADAM | {"fused": True}),
         "shared backbone": custom("SHARED_BACKBONE"),
@@ -109,7 +117,7 @@ def test_other_features(machine: Machine) -> None:
     }
     arms = {name: settings | {"topology": "ring"} for name, settings in arms.items()}
     arms |= {name: custom("SMALL") | {"algorithm": name} for name in ("fedavg", "centralized")}
-    compare_with_cpu(machine, arms, {key: value for key, value in COMMON.items() if key != "topology"})
+    return arms, {key: value for key, value in COMMON.items() if key != "topology"}
 
 
 def write_cifar(folder: Path, files: list[str], key: bytes) -> None:
@@ -120,8 +128,10 @@ def write_cifar(folder: Path, files: list[str], key: bytes) -> None:
         (folder / name).write_bytes(pickle.dumps(batch, protocol=2))
 
 
-@pytest.mark.exhaustive(reason="it compares five runs with many models")
-def test_built_in_tasks(machine: Machine, data_folder: Path) -> None:
+def prepare_built_in_tasks(machine: Machine) -> Experiment:
+    hamlet = Path(os.environ.get("DECENTRAL_DATA", ""), "shakespeare/plays/hamlet.txt")
+    if not hamlet.is_file():
+        pytest.skip("DECENTRAL_DATA does not contain the plays of Shakespeare")
     for package in ("transformers", "peft"):
         pytest.importorskip(package, reason=f"{package} is not installed")
     data = machine.folder / "data"
@@ -133,8 +143,7 @@ def test_built_in_tasks(machine: Machine, data_folder: Path) -> None:
     write_mnist(data / "fashion_mnist", seed=1)
     write_reference_files(data)
     (data / "shakespeare/plays").mkdir(parents=True)
-    play = (data_folder / "shakespeare/plays/hamlet.txt").read_bytes()
-    (data / "shakespeare/plays/hamlet.txt").write_bytes(play[:12_000])
+    (data / "shakespeare/plays/hamlet.txt").write_bytes(hamlet.read_bytes()[:12_000])
     arms = {name: {"data.verify": False} for name in ("cifar10", "cifar100", "mnist", "fashion_mnist")}
     arms |= {
         "femnist": {},
@@ -148,11 +157,10 @@ def test_built_in_tasks(machine: Machine, data_folder: Path) -> None:
         },
     }
     arms = {name: {"data.name": name, "data.partition": "iid", **more} for name, more in arms.items()}
-    compare_with_cpu(machine, arms, COMMON | {"train.lr": 0.002})
+    return arms, COMMON | {"train.lr": 0.002}
 
 
-@pytest.mark.exhaustive(reason="it compares five runs with many models")
-def test_examples(machine: Machine) -> None:
+def prepare_examples(machine: Machine) -> Experiment:
     arms = {}
     for file in sorted(ROOT.glob("examples/*/experiment.toml")):
         if file.parent.name in TORCH_EXAMPLES:
@@ -164,12 +172,11 @@ def test_examples(machine: Machine) -> None:
         arms[file.parent.name] = {key: settings[key] for key in kept if key in settings}
     assert len(arms) >= 7
     common = {key: value for key, value in COMMON.items() if key not in ("algorithm", "topology")}
-    compare_with_cpu(machine, dict(take_sample([*arms.items()], one_in=2)), common)
+    return dict(take_sample([*arms.items()], one_in=2)), common
 
 
-@pytest.mark.exhaustive(reason="it compares five runs with many models")
-def test_examples_that_use_torch(machine: Machine) -> None:
-    compare_with_cpu(machine, copy_torch_examples(machine.folder), {"seeds": [1], **TORCH_COMMON})
+def prepare_examples_that_use_torch(machine: Machine) -> Experiment:
+    return copy_torch_examples(machine.folder), {"seeds": [1], **TORCH_COMMON}
 
 
 NOT_ON_THE_TEST_GPU = {
@@ -181,12 +188,26 @@ NOT_ON_THE_TEST_GPU = {
 ZOO = [name for name, case in HANDWRITTEN.items() if not case.built_in and name not in NOT_ON_THE_TEST_GPU]
 
 
-@pytest.mark.exhaustive(reason="it compares five runs with many models")
-def test_models_of_the_differential_suite(machine: Machine) -> None:
+def prepare_models_of_the_differential_suite(machine: Machine) -> Experiment:
     shutil.copy(ROOT / "tests/differential/entry/zoo_tasks.py", machine.folder)
     arms = {}
     for name in take_sample(ZOO, one_in=6):
         case = HANDWRITTEN[name]
         data = {"name": f"zoo_tasks:{name}", "buffers": case.buffers, "partition": "iid"}
         arms[name] = {"data": data, "train": case.settings}
-    compare_with_cpu(machine, arms)
+    return arms, COMMON
+
+
+@pytest.mark.exhaustive(reason="each case compares five runs with many models")
+@pytest.mark.parametrize(
+    "prepare",
+    [
+        prepare_other_features,
+        prepare_built_in_tasks,
+        prepare_examples,
+        prepare_examples_that_use_torch,
+        prepare_models_of_the_differential_suite,
+    ],
+)
+def test_features_tasks_and_examples(prepare: Callable[[Machine], Experiment], machine: Machine) -> None:
+    compare_with_cpu(machine, *prepare(machine))

@@ -66,7 +66,7 @@ def test_custom_algorithm_runs_locally_on_hosts_and_after_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     toml = write_custom_experiment(tmp_path / "mine")
-    launch(toml, "--out", tmp_path / "here")
+    launch(toml, "--no-report", "--out", tmp_path / "here")
     run, manifest = load_single_run(tmp_path / "here")
     modules = manifest["modules"]
     assert {name: entry["folder"] for name, entry in modules.items()} == dict.fromkeys(
@@ -78,7 +78,16 @@ def test_custom_algorithm_runs_locally_on_hosts_and_after_resume(
     for name in ("h1", "h2"):
         lab.host(name)
     (tmp_path / "hosts.toml").write_text(HOSTS)
-    launch(toml, "--out", tmp_path / "there", "--hosts", tmp_path / "hosts.toml", "--spread", "nodes")
+    launch(
+        toml,
+        "--no-report",
+        "--out",
+        tmp_path / "there",
+        "--hosts",
+        tmp_path / "hosts.toml",
+        "--spread",
+        "nodes",
+    )
     remote_run, remote_manifest = load_single_run(tmp_path / "there")
     assert remote_manifest["modules"] == modules
     assert read_models(remote_run) == read_models(run)
@@ -88,7 +97,7 @@ def test_custom_algorithm_runs_locally_on_hosts_and_after_resume(
     manifest["jobs"][0]["state"] = "waiting"
     manifest |= {"state": "running", "launcher": ABSENT_LAUNCHER}
     (run / "manifest.json").write_text(json.dumps(manifest))
-    assert "continues with its own copy of my_average.py" in launch("--resume", run)
+    assert "continues with its own copy of my_average.py" in launch("--resume", run, "--no-report")
     assert read_models(run) == before
 
 

@@ -65,6 +65,7 @@ def test_checks_pass_and_a_slow_link_is_measured(lab3: Lab, tmp_path: Path) -> N
     assert lab3.ssh(2, LIST_FILES_COMMAND) == before, "doctor left files on the host"
 
 
+@pytest.mark.exhaustive(reason="it measures bandwidths, which a busy machine lowers")
 def test_runs_are_emulated_on_the_network_that_was_measured(
     lab3: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -64,10 +64,19 @@ def check_losses(settings: Arm, folder: Path, outcome: Outcome, killed: set[int]
 
 WALL_CLOCK = {"clock": "wall", "failure_deadline_s": 0.02}
 """Wall-clock settings. The deadline is shorter than the rest of the job after a kill."""
+in_every_mode = pytest.mark.parametrize(
+    ("clock", "tables"),
+    [
+        ({}, {}),
+        (WALL_CLOCK, {}),
+        (WALL_CLOCK, {"network": {"name": "real"}}),
+    ],
+    ids=["emulated", "real time", "real network"],
+)
 
 
 @pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("clock", [{}, WALL_CLOCK], ids=["emulated", "real"])
+@in_every_mode
 @pytest.mark.parametrize(
     "name",
     mark_exhaustive(
@@ -75,7 +84,7 @@ WALL_CLOCK = {"clock": "wall", "failure_deadline_s": 0.02}
     ),
 )
 def test_job_continues_without_killed_nodes(
-    name: str, clock: dict[str, Any], tmp_path: Path, **tables: Any
+    name: str, clock: dict[str, Any], tables: dict[str, Any], tmp_path: Path
 ) -> None:
     """Up to three of eight nodes are killed at random moments. Every checkpoint stays complete."""
     for seed in range(30 if FULL else 1):
@@ -97,21 +106,7 @@ def test_job_continues_without_killed_nodes(
 
 
 @pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("name", ["mosaic", "divshare", "adpsgd"])
-def test_killed_nodes_on_the_real_network(name: str, tmp_path: Path) -> None:
-    test_job_continues_without_killed_nodes(name, WALL_CLOCK, tmp_path, network={"name": "real"})
-
-
-@pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize(
-    ("clock", "tables"),
-    [
-        ({}, {}),
-        (WALL_CLOCK, {}),
-        (WALL_CLOCK, {"network": {"name": "real"}}),
-    ],
-    ids=["emulated", "real time", "real network"],
-)
+@in_every_mode
 def test_job_continues_without_the_nodes_of_a_lost_host(
     clock: dict[str, Any], tables: dict[str, Any], tmp_path: Path
 ) -> None:

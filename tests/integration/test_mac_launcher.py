@@ -66,6 +66,7 @@ def read_models(out: Path) -> list[bytes]:
     return [path.read_bytes() for path in sorted(out.glob("*/*/seed-1/models/*.npy"))]
 
 
+@pytest.mark.exhaustive(reason="it installs packages with pip, and then runs three times")
 @pytest.mark.timeout(1200)
 def test_a_mac_runs_interrupts_and_resumes_on_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     experiment = write_custom_experiment(tmp_path / "it's mine")

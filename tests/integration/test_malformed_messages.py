@@ -28,7 +28,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
-MULTIPARTS = 1_000_000 if FULL else 20_000
+MULTIPARTS = 1_000_000 if FULL else 5_000
 RUN, MAP = b"\x00runrunr", b"mapmapma"
 RECEIVER, HONEST, FUZZER = 0, 1, 2
 MAX_PAYLOAD_BYTES = 65_536

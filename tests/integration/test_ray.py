@@ -23,7 +23,7 @@ from decentral.launch.hosts.ray_channel import SOCKET_VARIABLE
 from decentral.launch.hosts.remote import spawn, terminate
 from decentral.launch.hosts.software import Software
 from tests.lab.experiments import SWEEP, endless_experiment, finite_experiment, short_experiment
-from tests.lab.launching import START_TIMEOUT_S, Run, has_active_job, summarize_run
+from tests.lab.launching import START_TIMEOUT_S, Run, has_active_job, inline_results, summarize_run
 from tests.support.fleets import clean_up_after_killed_agent
 from tests.support.folder_hosts import Lab, checkout, lab
 from tests.support.lab_faults import (
@@ -119,17 +119,16 @@ def test_spread_job_restarts_without_a_lost_ray_node(tmp_path: Path) -> None:
     clean_up_after_killed_agent()
 
 
-def test_the_same_bits_as_in_one_process(raylets: dict[str, int], tmp_path: Path) -> None:
-    with Run(tmp_path / "inline", short_experiment(5), "--executor", "inline") as run:
-        assert run.wait_for_exit() == 0, run.output
-        expected = [(run.digests(arm), run.metrics(arm)) for arm in ("synchronous", "asynchronous")]
-    with Run(tmp_path / "ray", short_experiment(5), "--ray", "auto", *SPLIT) as run:
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("network", ["emulated", "real"])
+def test_the_same_bits_as_in_one_process(network: str, raylets: dict[str, int], tmp_path: Path) -> None:
+    expected = inline_results(tmp_path / "inline", short_experiment(5))
+    options = SPLIT if network == "emulated" else ("--set", "network=real")
+    with Run(tmp_path / "ray", short_experiment(5), "--ray", "auto", *options) as run:
         assert run.wait_for_exit(200) == 0, run.output
         assert len(run.manifest["hosts"]) == 3
-        assert [(run.digests(arm), run.metrics(arm)) for arm in ("synchronous", "asynchronous")] == expected
-    with Run(tmp_path / "real", short_experiment(5), "--ray", "auto", "--set", "network=real") as run:
-        assert run.wait_for_exit(200) == 0, run.output
-        assert run.digests("synchronous") == expected[0][0]
+        assert run.digests("synchronous") == expected["synchronous"][0]
+        assert run.results == expected or network == "real"
 
 
 @pytest.fixture

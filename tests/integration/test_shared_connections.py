@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab.experiments import endless_experiment, short_experiment
+from tests.lab.experiments import endless_experiment, finite_experiment
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import Run
@@ -66,7 +66,7 @@ def test_run_uses_a_shared_connection_if_it_cannot_log_in(lab3: Lab, tmp_path: P
     with open_terminal(lab3, config, 1) as one, open_terminal(lab3, config, 2) as other:
         for i in (1, 2):
             wait_for("the login", (tmp_path / lab3.network.address(i)).exists, 30)
-        with Run(tmp_path / "run", short_experiment(2), "--hosts", hosts, *SPLIT) as run:
+        with Run(tmp_path / "run", finite_experiment(2, nodes=4), "--hosts", hosts, *SPLIT) as run:
             assert run.wait_for_exit() == 0, run.output
         assert one.poll() is other.poll() is None
         one.terminate()

@@ -114,19 +114,8 @@ def test_a_killed_trainer_ends_the_run_and_is_named(processes: ClusterExecutor, 
     assert f"trainer {killer.victim_pid} was killed by SIGKILL" in (outcome.cause or "")
 
 
-def test_killed_trainer_pool_is_named(processes: ClusterExecutor, tmp_path: Path) -> None:
-    """The cause is not the first node that misses its trainer. The next job gets a new pool."""
-    settings = arm(**SETTINGS, run=LONG | {"max_rounds": 100_000})
-    outcome = run_for_outcome(
-        settings, tmp_path / "1", executor=processes, display=KillsTrainer(find_victim=find_trainer_pool)
-    )
-    expected = "the trainer pool was killed by SIGKILL"
-    assert (outcome.cause or "").startswith(expected)
-    run(arm(), tmp_path / "2", executor=processes)
-
-
-def test_later_jobs_get_a_new_trainer_pool(processes: ClusterExecutor, tmp_path: Path) -> None:
-    """The pool is replaced even if the host has a job running at all times."""
+def test_a_killed_trainer_pool_is_named_and_replaced(processes: ClusterExecutor, tmp_path: Path) -> None:
+    """The cause is not the first node that misses its trainer. The host has a job running at all times."""
     display, long = (
         KillsTrainer(find_victim=find_trainer_pool),
         arm(**SETTINGS, run=LONG | {"max_rounds": 100_000}),
@@ -140,6 +129,7 @@ def test_later_jobs_get_a_new_trainer_pool(processes: ClusterExecutor, tmp_path:
         processes.start_job(Job(compose_job(arm(), 1), JobFolder(tmp_path / "2")), display, interruption)
         ended += [processes.wait_for_job(display, interruption) for _ in range(2)]
     assert sorted(outcome.state for _, outcome in ended) == ["done", "failed", "failed"]
+    assert (ended[0][1].cause or "").startswith("the trainer pool was killed by SIGKILL")
 
 
 @pytest.mark.alone

@@ -16,7 +16,7 @@ from tests.lab.fixtures import ORPHAN_TIMEOUT_S
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import Run, find_agent, pause_node, read_json_lines
-from tests.support.lab_faults import GRACE_S, SPLIT, inject_fault, kill_node
+from tests.support.lab_faults import GRACE_S, IDEAL_NETWORK, SPLIT, inject_fault, kill_node
 from tests.support.tiers import alternate, mark_exhaustive
 from tests.support.waiting import wait_for
 
@@ -48,12 +48,19 @@ FAULTS: dict[str, tuple[Callable[[Lab, Run], object], str, float]] = {
 """For each fault on host h2: how to inject it, the expected cause, and the seconds to detect it."""
 
 
-@pytest.mark.parametrize(("fault", "asynchronous"), alternate(FAULTS, [False, True], in_ci=1))
-def test_first_cause_is_named(fault: str, asynchronous: bool, lab3: Lab, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("fault", "kind"),
+    [
+        *alternate(FAULTS, ["synchronous", "asynchronous"], in_ci=1),
+        pytest.param("killed node", "real network", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_first_cause_is_named(fault: str, kind: str, lab3: Lab, tmp_path: Path) -> None:
     inject, cause, within_s = FAULTS[fault]
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
-    experiment = endless_experiment(asynchronous=asynchronous, on_node_failure="stop")
-    with Run(tmp_path / "run", experiment, "--hosts", hosts, *SPLIT) as run:
+    experiment = endless_experiment(asynchronous=kind == "asynchronous", on_node_failure="stop")
+    options = ("--set", "network=real") if kind == "real network" else SPLIT
+    with Run(tmp_path / "run", experiment, "--hosts", hosts, *options) as run:
         manifest, noticed_s = inject_fault(run, lab3, fault, inject)
         assert (manifest["state"], manifest["exit_code"]) == ("failed", 4)
         assert re.search(cause, manifest["cause"], re.DOTALL), manifest["cause"]
@@ -95,9 +102,8 @@ def test_logs_are_collected_until_shortly_before_a_power_cut(lab3: Lab, tmp_path
     """The collected logs lag behind the dead host's disk by at most ``MAX_LOG_LAG_S``."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder="/srv/late")
     # Use few nodes, so that they do not all wait for a CPU.
-    with Run(
-        tmp_path / "run", endless_experiment(nodes=4, on_node_failure="stop"), "--hosts", hosts, *SPLIT
-    ) as run:
+    experiment = endless_experiment(nodes=4, on_node_failure="stop")
+    with Run(tmp_path / "run", experiment, "--hosts", hosts, *SPLIT, *IDEAL_NETWORK) as run:
         run.wait_for_first_round(4)
         lost_nodes = run.nodes_on("h3")
         reached = {node: len(lines) + 100 for node, lines in run.node_events().items()}
@@ -126,7 +132,7 @@ def test_full_disk_on_a_host_is_reported_as_the_cause(lab3: Lab, tmp_path: Path)
     lab3.host(2).mount_small_disk(disk, 64)
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder=disk)
     # Limit the rounds, because the launcher refuses a run that would not fit on the disk.
-    options = "--hosts", hosts, *SPLIT, "--set", "run.on_node_failure=stop"
+    options = "--hosts", hosts, *SPLIT, *IDEAL_NETWORK, "--set", "run.on_node_failure=stop"
     with Run(tmp_path / "run", endless_experiment(rounds=15_000), *options) as run:
         run.wait_for_first_round()
         with pause_node(lab3, run, 1):

@@ -113,6 +113,7 @@ def test_a_required_split_names_the_hosts_that_cannot_connect(lab3, tmp_path):
         assert "open a range of TCP ports" in run.output
 
 
+@pytest.mark.exhaustive(reason="it examines three hosts three times, and waits for their timeouts")
 def test_doctor_and_validate_choose_as_the_run_does(lab3, tmp_path):
     experiment = prepare(tmp_path / "study") / "slow.toml"
     experiment.write_text(EXPERIMENT, encoding="utf-8")

@@ -36,11 +36,13 @@ def test_run_continues_without_the_nodes_of_a_lost_host(
     """The surviving nodes finish. The manifest and all their logs record the lost nodes."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     asynchronous = strike is pull_cable
-    experiment = endless_experiment(asynchronous=asynchronous, rounds=ROUNDS, on_node_failure="continue")
+    experiment = endless_experiment(
+        asynchronous=asynchronous, rounds=ROUNDS, nodes=6, on_node_failure="continue"
+    )
     with Run(tmp_path / "run", experiment, "--hosts", hosts, *SPLIT) as run:
-        run.wait_for_first_round()
+        run.wait_for_first_round(6)
         lost_nodes = set(run.nodes_on("h2"))
-        assert 0 < len(lost_nodes) < 12
+        assert 0 < len(lost_nodes) < 6
         with pause_node(lab3, run, 1):
             strike(lab3)
             wait_for("nobody goes on", lambda: "continue without" in run.output, 60)
@@ -56,7 +58,7 @@ def test_run_continues_without_the_nodes_of_a_lost_host(
                 assert (lines[-1]["event"], lines[-1]["reason"]) == ("end", "done")
                 assert lines[-1]["round"] == ROUNDS
                 assert {line["peer"] for line in lines if line["event"] == "lost"} == lost_nodes
-        assert run.metrics("*")[-1]["models"] == 12 - len(lost_nodes)
+        assert run.metrics("*")[-1]["models"] == 6 - len(lost_nodes)
         assert run.wait_for_exit() == 0, run.output
         assert "Traceback" not in run.output
 

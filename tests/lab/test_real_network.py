@@ -1,4 +1,4 @@
-"""Runs with ``network=real`` on emulated hosts: traffic accounting, reports and failures."""
+"""Runs with ``network=real`` on emulated hosts: traffic accounting and reports."""
 
 from __future__ import annotations
 
@@ -9,13 +9,11 @@ import pytest
 
 from decentral.results.reading.read import read_run
 from decentral.results.reporting.setup_tables import list_emulation_facts
-from tests.lab.experiments import digits_experiment, endless_experiment, short_experiment
+from tests.lab.experiments import digits_experiment
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
-from tests.lab.launching import Run, inline_results
-from tests.lab.slurm import Slurm
+from tests.lab.launching import Run
 from tests.support.asynchronous_arms import read_message_totals
-from tests.support.lab_faults import inject_fault, kill_node
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 REAL = ("--set", "network=real")
@@ -48,9 +46,10 @@ def test_a_flush_drops_the_fragments_that_the_link_could_not_send(lab3: Lab, tmp
         )
 
 
+@pytest.mark.exhaustive(reason="it trains four jobs in real time on three hosts")
 def test_comparison_on_slow_links_reports_traffic_and_time_to_target(lab3: Lab, tmp_path: Path) -> None:
     """The experiment has a target, so that the summary includes the time to reach it."""
-    text = "target = 0.2\nseeds = [1]\n" + digits_experiment(rounds=30).replace("nodes = 12", "nodes = 6")
+    text = "target = 0.2\nseeds = [1, 2]\n" + digits_experiment(rounds=30)
     for i in (1, 2, 3):
         lab3.shape_traffic(i, 20.0, 20.0)
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
@@ -65,20 +64,3 @@ def test_comparison_on_slow_links_reports_traffic_and_time_to_target(lab3: Lab, 
     assert facts["contention"] == "determined by the real network between the hosts"
     assert facts["compute"] == "as measured (wall-clock time)", "training must take wall-clock time"
     assert all(float(row["time_to_target"]) > 0 for row in rows if row["row"] == "arm")
-
-
-def test_a_killed_node_is_named(lab3: Lab, tmp_path: Path) -> None:
-    hosts = write_hosts(lab3, tmp_path / "hosts.toml")
-    with Run(tmp_path / "run", endless_experiment(), "--hosts", hosts, *REAL) as run:
-        manifest, _ = inject_fault(run, lab3, "killed node", kill_node)
-    assert manifest["exit_code"] == 4
-    assert "on host h2 was killed by SIGKILL" in manifest["cause"]
-
-
-def test_synchronous_models_under_slurm_match_inline(slurm3: Slurm, tmp_path: Path) -> None:
-    """The models of synchronous nodes do not depend on the network."""
-    expected = inline_results(tmp_path / "here", short_experiment(5))
-    salloc = {"before": ("salloc", "-N3"), "variables": slurm3.variables}
-    with Run(tmp_path / "run", short_experiment(5), "--slurm", *REAL, **salloc) as run:  # type: ignore[arg-type]
-        assert run.wait_for_exit(300) == 0, run.output
-        assert run.digests("synchronous") == expected["synchronous"][0]

@@ -159,35 +159,27 @@ def test_host_that_returns_after_the_restart_is_used_again(
         assert "host h2" in run_cli("status", run.run_folder).stdout
 
 
+@pytest.mark.exhaustive(reason="it waits for outages that are as long as the default timeouts")
 @pytest.mark.parametrize(
-    ("fault", "spread"), alternate([unplug_briefly, suspend_briefly], EXPERIMENTS, in_ci=1)
+    ("fault", "spread"),
+    [*alternate([unplug_briefly, suspend_briefly], EXPERIMENTS), (reboot, "nodes"), (cut_power, "nodes")],
 )
-def test_short_outage_needs_no_restart_with_default_settings(
+def test_default_settings_restart_a_job_only_if_its_host_is_lost(
     fault: Callable[[Lab, Run], None],
     spread: str,
     lab3: Lab,
     undisturbed: Callable[[str], Output],
     tmp_path: Path,
 ) -> None:
+    """The job is too short for a checkpoint, so a restart begins at round 0."""
     expected = undisturbed(EXPERIMENTS[spread])
     with start_run(lab3, tmp_path, spread) as run:
         fault(lab3, run)
         assert_finishes_undisturbed(run, expected)
-        assert run.restarts == []
-
-
-@pytest.mark.exhaustive(reason="it waits for the default timeout of an outage")
-@pytest.mark.parametrize("fault", [reboot, cut_power])
-def test_lost_host_with_default_settings(
-    fault: Callable[[Lab, Run], None], lab3: Lab, undisturbed: Callable[[str], Output], tmp_path: Path
-) -> None:
-    """The job is too short for a checkpoint, so it restarts from round 0."""
-    expected = undisturbed(EXPERIMENTS["nodes"])
-    with start_run(lab3, tmp_path, "nodes") as run:
-        fault(lab3, run)
-        assert_finishes_undisturbed(run, expected)
-        assert [restart["rounds"] for restart in run.restarts] == [0]
-        assert ("h2" in list_final_hosts(run)) == (fault is reboot)
+        assert [restart["rounds"] for restart in run.restarts] == (
+            [0] if fault in (reboot, cut_power) else []
+        )
+        assert ("h2" in list_final_hosts(run)) == (fault is not cut_power)
 
 
 @pytest.mark.exhaustive(reason="it waits ten timeouts for a host to return")

@@ -155,6 +155,7 @@ def test_time_limit_saves_and_requeues_but_scancel_does_not_requeue(submitter: S
     assert len(submitter.runs) == 1
 
 
+@pytest.mark.exhaustive(reason="it waits for two jobs in the queue of Slurm")
 def test_resume_command_is_printed_if_requeueing_is_forbidden(submitter: Submitter) -> None:
     (submitter.folder / "my.toml").write_text(endless_experiment(nodes=4, rounds=100_000))
     job = submitter.submit(["-N1", "--no-requeue"], "my.toml", *OPTIONS, *FREQUENT_CHECKPOINTS)

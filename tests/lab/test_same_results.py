@@ -17,7 +17,7 @@ from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import START_TIMEOUT_S, Results, Run, inline_results, pause_node
 from tests.lab.requirements import find_compiler
-from tests.support.lab_faults import SPLIT
+from tests.support.lab_faults import IDEAL_NETWORK, SPLIT
 from tests.support.tiers import mark_exhaustive
 from tests.support.waiting import wait_for
 
@@ -53,7 +53,7 @@ def test_code_is_copied_to_hosts_only_once(lab3: Lab, tmp_path: Path) -> None:
     """The hosts start without any code of this project."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder="/srv/fresh")
     for times in (1, 0):
-        with Run(tmp_path / str(times), finite_experiment(2), "--hosts", hosts) as run:
+        with Run(tmp_path / str(times), finite_experiment(2), "--hosts", hosts, *IDEAL_NETWORK) as run:
             assert run.wait_for_exit(300) == 0, run.output
             assert run.output.count("copying the code to h1, h2, h3") == times
 

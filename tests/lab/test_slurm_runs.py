@@ -24,21 +24,27 @@ pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 HOST_DETECTION_S = 10.0
 
 
-def test_three_hosts(slurm3: Slurm, tmp_path: Path) -> None:
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("network", ["emulated", "real"])
+def test_three_hosts(network: str, slurm3: Slurm, tmp_path: Path) -> None:
+    """The models of synchronous nodes do not depend on the network."""
     expected = inline_results(tmp_path / "here", short_experiment())
+    options = SPLIT if network == "emulated" else ("--set", "network=real")
     with Run(
         tmp_path / "run",
         short_experiment(),
         "--slurm",
-        *SPLIT,
+        *options,
         before=("salloc", "-N3"),
         variables=slurm3.variables,
     ) as run:
         assert run.wait_for_exit(300) == 0, run.output
-        assert run.results == expected
+        assert run.digests("synchronous") == expected["synchronous"][0]
+        assert run.results == expected or network == "real"
         assert all(run.nodes_on(f"h{i}") for i in (1, 2, 3))
 
 
+@pytest.mark.exhaustive(reason="it times the detection of a power cut, which a busy machine delays")
 def test_power_cut_of_a_slurm_node_is_detected_quickly(
     slurm3: Slurm, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

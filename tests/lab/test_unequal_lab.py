@@ -153,6 +153,7 @@ def test_the_command_of_the_readme_in_an_unequal_lab(lab5, tmp_path):
     assert read_models(out) == read_models(tmp_path / "alone")
 
 
+@pytest.mark.exhaustive(reason="it trains with torch on two hosts, twice")
 def test_a_repetition_keeps_each_job_on_the_host_that_rounds_like_before(lab3, tmp_path):
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", hosts=[1, 2], cores=1)
     reordered = write_hosts(lab3, tmp_path / "reordered.toml", hosts=[2, 1], cores=1)

@@ -1,18 +1,26 @@
-"""Helpers to run commands, scripts and notebook kernels in subprocesses, as a user would."""
+"""Helpers to run commands, scripts and notebook kernels as a user would."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import json
 import os
 import subprocess
 import sys
 from collections.abc import Container, Iterator, Mapping
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
+from decentral.installed import is_installed
+from decentral.launch.cli import app
+from decentral.launch.run_folder.folder import RunFolder
+from decentral.launch.run_folder.manifest import clear_launcher
+from decentral.launch.user_code.imports import use_folders
 from tests.support.paths import ROOT
 
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(ROOT), "MPLBACKEND": "agg"}
@@ -55,3 +63,26 @@ def run_command(
     result = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode in codes, result.stderr
     return result.stdout + result.stderr
+
+
+def call_in_this_process(folder: Path, *words: str | Path, code: int = 0, **variables: str) -> str:
+    """Run a command of decentral in ``folder``, check its exit code, and return its output.
+
+    This saves the seconds in which a new process imports its libraries. As after the end of a process, the
+    user's modules are forgotten, and the runs below ``folder`` have no launcher.
+    """
+    arguments, known = [*map(str, words)], set(sys.modules)
+    with chdir(folder), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "argv", ["decentral", *arguments])
+        patch.setattr(sys, "path", sys.path.copy())
+        result = CliRunner().invoke(app, arguments, env=variables)
+        use_folders(["no_module"], [])
+    for name in sys.modules.keys() - known:
+        file = Path(getattr(sys.modules[name], "__dict__", {}).get("__file__") or "")
+        if file.is_absolute() and not is_installed(file) and not file.is_relative_to(ROOT):
+            del sys.modules[name]
+    for path in folder.rglob("manifest.json"):
+        if (json.loads(path.read_bytes()).get("launcher") or {}).get("pid") == os.getpid():
+            clear_launcher(RunFolder(path.parent))
+    assert result.exit_code == code, result.output or result.exception
+    return result.output

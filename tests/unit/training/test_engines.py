@@ -23,6 +23,7 @@ from decentral.training.engines.augmented import augment_trial_samples
 from decentral.training.engines.compiled import CompiledEngine
 from decentral.training.interfaces import Sgd, TorchClass
 from tests.support.paths import ROOT
+from tests.support.user_programs import call_in_this_process
 
 PAGE = (ROOT / "docs/explanations/engines.md").read_text(encoding="utf-8")
 X = np.random.default_rng(0).normal(size=(66, 16)).astype(np.float32)
@@ -290,19 +291,9 @@ def test_a_longer_sweep_reuses_the_runs_of_a_users_model(tmp_path):
     reused = []
     for batches in ([11, 3], [11, 3, 33]):
         path.write_text(path.read_text().partition('"train.batch"')[0] + f'"train.batch" = {batches}\n')
-        command = [
-            sys.executable,
-            "-m",
-            "decentral",
-            "run",
-            path,
-            "--executor=inline",
-            "--no-report",
-            "--out=runs",
-            "--reuse",
-            "--set=compute.time_per_step=0.01",  # The default compute time depends on the largest batch.
-        ]
-        subprocess.run(command, cwd=tmp_path, check=True, capture_output=True)
+        call_in_this_process(
+            tmp_path, "run", path, "--executor=inline", "--no-report", "--out=runs", "--reuse"
+        )
         manifest = max(tmp_path.glob("runs/*/manifest.json"), key=lambda each: each.stat().st_mtime_ns)
         reused.append([job["taken_from"] is not None for job in json.loads(manifest.read_text())["jobs"]])
     assert reused == [[False, False], [True, True, False]]

@@ -62,13 +62,12 @@ def test_the_outcome_of_a_long_comparison_is_cached(factor, tmp_path, monkeypatc
     assert "a new outcome" in choose_engine(make_mlp(4, partial(nn.LeakyReLU, 0.2))).reason
 
 
-def test_rounding_in_a_deep_model_passes_the_comparison():
-    assert choose_engine(MODELS["mobilenet-v2"]) == ("compiled", None)
-
-
-@pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("name", ["0.0.weight", "9.1.0.weight", "19.2.weight"])
-def test_a_wrong_gradient_in_a_deep_model_fails_the_comparison(name, monkeypatch):
+@pytest.mark.exhaustive(reason="only a deep model has enough rounding errors, and it compiles slowly")
+@pytest.mark.parametrize("name", [None, "0.0.weight", "9.1.0.weight", "19.2.weight"])
+def test_a_deep_model_fails_the_comparison_only_with_a_wrong_gradient(name, monkeypatch):
+    if name is None:
+        assert choose_engine(MODELS["mobilenet-v2"]) == ("compiled", None)
+        return
     monkeypatch.setattr(selection, "code_folder", lambda: None)
     plant_error(monkeypatch, MODELS["mobilenet-v2"], name, 1.05)
     assert f"the gradient of {name} differs" in choose_engine(MODELS["mobilenet-v2"]).reason

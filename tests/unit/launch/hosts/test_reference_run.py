@@ -59,8 +59,7 @@ def test_this_machine_reproduces_the_reference_and_keeps_no_files(sockets: Path)
     assert [*sockets.iterdir()] == []
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="each case compiles the reference run with an empty cache")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("old", "new", "stages"),
