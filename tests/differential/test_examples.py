@@ -140,6 +140,9 @@ EXAMPLES = {
     ),
 }
 FAULTS = [(name, number) for name, example in EXAMPLES.items() for number in range(len(example.faults))]
+for_two_or_all_examples = pytest.mark.parametrize(
+    "names", [["pens", "divshare_measured"], EXAMPLES], ids=["two", "all"]
+)
 
 
 def describe_arm(name: str, module: str) -> dict[str, Any]:
@@ -245,17 +248,19 @@ def test_example_without_one_of_its_terms_differs_from_the_reference(
 
 @pytest.mark.linux
 @pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("names", [["pens", "divshare_measured"], EXAMPLES], ids=["two", "all"])
+@for_two_or_all_examples
 def test_processes_give_the_same_bits(names: Collection[str], folder: Path, inline: Any) -> None:
     run = run_arms(folder, [describe_arm(name, name) for name in names], "processes")
     assert read_results(run, names) == read_results(inline, names)
 
 
-def test_resumed_jobs_give_the_same_bits(folder: Path, inline: Any) -> None:
+@pytest.mark.exhaustive_repeats
+@for_two_or_all_examples
+def test_resumed_jobs_give_the_same_bits(names: Collection[str], folder: Path, inline: Any) -> None:
     """The jobs are inline, because on processes such short jobs can end before their first checkpoint."""
-    run = run_arms(folder, [describe_arm(name, name) for name in EXAMPLES], "inline", checkpoint={"every": 2})
-    assert read_results(run) == read_results(inline)
-    assert read_results(resume_arms(run.folder, EXAMPLES)) == read_results(inline)
+    run = run_arms(folder, [describe_arm(name, name) for name in names], "inline", checkpoint={"every": 2})
+    assert read_results(run, names) == read_results(inline, names)
+    assert read_results(resume_arms(run.folder, names), names) == read_results(inline, names)
 
 
 def test_rounds_take_the_time_of_their_gradients_and_losses(inline: Any) -> None:

@@ -113,9 +113,13 @@ def test_subclass_gets_the_note_on_an_impossible_deadline(folder: Path) -> None:
     assert "always late" in (run.folder / "manifest.json").read_text(encoding="utf-8")
 
 
-def test_state_of_server_and_clients_survives_a_resume(folder: Path, inline: Any) -> None:
-    run = run_arms(folder, [*ARMS, COUNTING], "inline", checkpoint={"every": 3})
-    names = [*CASES, "counting"]
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("arms", [[COUNTING], [*ARMS, COUNTING]], ids=["one", "all"])
+def test_state_of_server_and_clients_survives_a_resume(
+    arms: list[dict[str, Any]], folder: Path, inline: Any
+) -> None:
+    run = run_arms(folder, arms, "inline", checkpoint={"every": 3})
+    names = [arm["name"] for arm in arms]
     resumed = resume_arms(run.folder, names)
     for name in names:
         assert read_global_model(resumed, name).tobytes() == read_global_model(inline, name).tobytes()

@@ -19,6 +19,7 @@ from tests.differential.test_examples import resume_arms
 from tests.regression.cases import format_experiment
 from tests.support.folder_hosts import Lab
 from tests.support.paths import ROOT
+from tests.support.tiers import mark_exhaustive
 from tests.support.torch_examples import COMMON, TORCH_EXAMPLES, copy_torch_examples
 
 HOSTS = f"""
@@ -30,9 +31,9 @@ host = [
 """
 
 
-def run_examples(folder: Path, **options: Any) -> Any:
+def run_example(folder: Path, name: str, **options: Any) -> Any:
     return decentral.run(
-        folder / "all.toml", seeds=[plain.SEED], out=folder / "runs", report=False, **options
+        folder / "all.toml", arms=name, seeds=[plain.SEED], out=folder / "runs", report=False, **options
     )
 
 
@@ -43,37 +44,36 @@ def read_bits(run: Any, name: str) -> tuple[dict[int, bytes], list[Any]]:
     return models, curves[["node", "round", "time_s", "loss", "sent_bytes"]].values.tolist()
 
 
-@pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("torch_examples")
-    arms = [{"name": name, **settings} for name, settings in copy_torch_examples(folder).items()]
-    (folder / "all.toml").write_text(format_experiment(COMMON, arms), encoding="utf-8")
-    return folder
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    arms = [{"name": name, **settings} for name, settings in copy_torch_examples(tmp_path).items()]
+    (tmp_path / "all.toml").write_text(format_experiment(COMMON, arms), encoding="utf-8")
+    return tmp_path
 
 
-@pytest.fixture(scope="module")
-def inline(folder: Path) -> Any:
-    return run_examples(folder, executor="inline", set={"checkpoint.every": 2})
+@pytest.fixture
+def inline(folder: Path, name: str) -> Any:
+    return run_example(folder, name, executor="inline", set={"checkpoint.every": 2})
 
 
-@pytest.fixture(scope="module")
-def on_processes(folder: Path) -> Any:
-    return run_examples(folder, executor="processes")
+@pytest.fixture
+def on_processes(folder: Path, name: str) -> Any:
+    return run_example(folder, name, executor="processes")
 
 
-@pytest.fixture(scope="module")
-def resumed(folder: Path, inline: Any) -> Any:
-    return resume_arms(shutil.copytree(inline.folder, folder / "resumed"), TORCH_EXAMPLES)
+@pytest.fixture
+def resumed(folder: Path, name: str, inline: Any) -> Any:
+    return resume_arms(shutil.copytree(inline.folder, folder / "resumed"), [name])
 
 
-@pytest.fixture(scope="module")
-def on_hosts(folder: Path) -> Any:
+@pytest.fixture
+def on_hosts(folder: Path, name: str) -> Any:
     (folder / "hosts.toml").write_text(HOSTS, encoding="utf-8")
     with pytest.MonkeyPatch.context() as monkeypatch:
         lab = Lab(folder / "hosts", ROOT, monkeypatch)
         for name in ("h1", "h2"):
             lab.host(name)
-        return run_examples(folder, executor="processes", hosts=folder / "hosts.toml")
+        return run_example(folder, name, executor="processes", hosts=folder / "hosts.toml")
 
 
 def test_every_example_that_uses_torch_is_listed() -> None:
@@ -83,7 +83,7 @@ def test_every_example_that_uses_torch_is_listed() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", TORCH_EXAMPLES)
+@pytest.mark.parametrize("name", mark_exhaustive(TORCH_EXAMPLES, except_for=["cmfd"]))
 @pytest.mark.parametrize(
     "way",
     [

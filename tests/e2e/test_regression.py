@@ -9,7 +9,7 @@ import fcntl
 import json
 import shutil
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -180,12 +180,11 @@ def test_checkpoint_keys(mode: str, name: str, outcomes: Outcomes) -> None:
         pytest.fail("\n".join(lines), pytrace=False)
 
 
+@pytest.mark.exhaustive(reason="the launcher and three hosts must each compile the training steps")
 @pytest.mark.lab
-@pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("names", [["divshare"], ALGORITHMS], ids=["one", "all"])
-def test_every_algorithm_on_three_hosts(names: Iterable[str], lab3: Lab, tmp_path: Path) -> None:
+def test_every_algorithm_on_three_hosts(lab3: Lab, tmp_path: Path) -> None:
     """Hosts do not inherit the variables that pin CPU kernels, so this counts as another platform."""
-    workspace, cases = Workspace(tmp_path, tmp_path / "cache", dispatch={}), [*map(CASES.get, names)]
+    workspace, cases = Workspace(tmp_path, tmp_path / "cache", dispatch={}), [*map(CASES.get, ALGORITHMS)]
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     assert workspace.run(cases, "--hosts", str(hosts), "--spread", "nodes") == {}
     assert [

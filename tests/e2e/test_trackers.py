@@ -66,7 +66,7 @@ def read_curve(run: Path, arm: str) -> Curve:
 @pytest.mark.slow
 def test_tracker_receives_each_metric_once_across_a_resume(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(CUSTOM_TRACKERS)
-    arguments = "--track", "mine:Heard", "--executor=inline", "--set=checkpoint.every=5", "--set=nodes=4"
+    arguments = "--track", "mine:Heard", "--set=checkpoint.every=5", "--set=nodes=4", "--set=network=ideal"
     tracker_log = tmp_path / "out" / "heard.jsonl"
     with Run(tmp_path, add_brake(short_experiment(100), tmp_path / "brake"), *arguments) as run:
         wait_for(  # metrics must arrive while the run is in progress
@@ -98,7 +98,7 @@ def test_tracker_receives_each_metric_once_across_a_resume(tmp_path: Path) -> No
 def test_run_continues_when_a_tracker_fails(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(CUSTOM_TRACKERS)
     experiment = add_brake(endless_experiment(nodes=4, test_after=2), tmp_path / "brake")
-    with Run(tmp_path, experiment, "--executor", "inline", "--track", "mine:Failing") as run:
+    with Run(tmp_path, experiment, "--set=network=ideal", "--track", "mine:Failing") as run:
         wait_for("nothing is said", lambda: "--track mine:Failing failed" in run.output, 100)
         (metrics,) = run.run_folder.glob("*/*/metrics.jsonl")
         before = metrics.stat().st_size

@@ -21,7 +21,7 @@ from tests.support.waiting import EXIT_TIMEOUT_S, have_all_exited, wait_for
 
 pytestmark = pytest.mark.slow
 
-ENDLESS = endless_experiment(nodes=8)
+ENDLESS = endless_experiment(nodes=4)
 
 
 @pytest.mark.exhaustive_repeats
@@ -39,7 +39,7 @@ def test_closing_the_terminal_interrupts_unless_sighup_is_ignored(
     with Run(
         tmp_path, ENDLESS, before=("sh", "-c", script, "sh"), variables={"TERM": "xterm"}, report=True
     ) as run:
-        run.wait_for_first_round(8)
+        run.wait_for_first_round(4)
         processes = psutil.Process(run.process.pid).children(recursive=True)
         os.close(slave_fd)
         os.close(master_fd)

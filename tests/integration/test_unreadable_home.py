@@ -31,12 +31,12 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("executor", ["inline", "processes"])
+@pytest.mark.parametrize("network", ["ideal", "star"])
+@pytest.mark.parametrize("executor", ["processes", "inline"])
 @pytest.mark.usefixtures("home")
-def test_a_run_needs_no_home(executor: str, tmp_path: Path) -> None:
-    with Run(
-        tmp_path / "run", short_experiment(2), "--executor", executor, before=UNPRIVILEGED, report=True
-    ) as run:
+def test_a_run_needs_no_home(executor: str, network: str, tmp_path: Path) -> None:
+    options = "--executor", executor, "--set", f"network={network}", "--set", "nodes=4"
+    with Run(tmp_path / "run", short_experiment(2), *options, before=UNPRIVILEGED, report=True) as run:
         assert run.wait_for_exit() == 0, run.output
         assert "/home" not in run.output  # matplotlib would warn about its folders
         assert (run.run_folder / "report.html").exists()

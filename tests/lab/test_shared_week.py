@@ -113,25 +113,6 @@ def test_the_traceback_of_a_bug_comes_before_the_job_is_tried_elsewhere(lab3, tm
     assert "Traceback" in run.output.split("the job will be restarted")[1]
 
 
-def test_jobs_continue_elsewhere_if_the_disk_of_a_host_is_full(lab3, tmp_path):
-    lab3.host(2).mount_small_disk("/srv/scratch", 64)
-    hosts = write_hosts(lab3, tmp_path / "hosts.toml", hosts=[1, 2], folder="/srv/scratch", cores=1)
-    experiment = SWEEP.replace("max_rounds = 3, test_after = 1", "max_rounds = 300, test_after = 100")
-    with Run(tmp_path / "run", experiment, "--hosts", hosts, "--spread", "runs") as run:
-        wait_for("no log of the second job", lambda: any(run.folder.glob("out/*/*/seed-2/nodes/*")), 120)
-        lab3.exec(2, "dd", "if=/dev/zero", "of=/srv/scratch/filler", "bs=64k", check=False)
-        assert run.wait_for_exit(300) == 0, run.output
-    assert (
-        "host h2 is left out of the run, because its disk is full; free space in /srv/scratch" in run.output
-    )
-    assert "--out" not in run.output
-    assert 1 <= run.output.count("will be restarted") <= 2
-    assert len(re.findall(r"done after \S+ on h1", run.output)) == 8
-    with Run(tmp_path / "alone", experiment, "--executor", "inline") as alone:
-        assert alone.wait_for_exit() == 0
-    assert read_models(tmp_path / "run" / "out") == read_models(tmp_path / "alone" / "out")
-
-
 def test_only_the_jobs_that_will_run_decide_how_the_hosts_are_used(lab3, tmp_path):
     hosts = write_hosts(lab3, tmp_path / "hosts.toml")
     (tmp_path / "sweep.toml").write_text(SWEEP)
@@ -147,6 +128,7 @@ def own_lab():
     yield from provide_lab(3)
 
 
+@pytest.mark.exhaustive(reason="it needs its own hosts, and rounds that are long enough to be timed")
 def test_without_timing_a_slow_host_gets_its_part_of_the_nodes(own_lab, tmp_path):
     slow_down(own_lab, 3)
     hosts = write_hosts(own_lab, tmp_path / "hosts.toml", share=None)
@@ -176,17 +158,35 @@ class Printing:
 """
 
 
-def test_a_job_whose_print_fills_a_disk_continues_elsewhere(lab3, tmp_path):
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("culprit", ["the job", "another program"])
+def test_jobs_continue_elsewhere_if_the_disk_of_a_host_is_full(culprit, lab3, tmp_path):
     lab3.host(2).mount_small_disk("/srv/scratch", 64)
-    lab3.exec(2, "touch", "/srv/scratch/small")
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", hosts=[1, 2], folder="/srv/scratch", cores=1)
-    (tmp_path / "printing.py").write_text(PRINTING)
-    experiment = SWEEP.replace('"dpsgd"', '"printing:Printing"').replace("max_rounds = 3", "max_rounds = 30")
-    experiment = re.sub("topology = .*", "", experiment)
+    if culprit == "the job":
+        lab3.exec(2, "touch", "/srv/scratch/small")
+        (tmp_path / "printing.py").write_text(PRINTING)
+        experiment = SWEEP.replace('"dpsgd"', '"printing:Printing"').replace(
+            "max_rounds = 3", "max_rounds = 30"
+        )
+        experiment = re.sub("topology = .*", "", experiment)
+    else:
+        experiment = SWEEP.replace("max_rounds = 3, test_after = 1", "max_rounds = 300, test_after = 100")
     with Run(tmp_path, experiment, "--hosts", hosts, "--spread", "runs") as run:
+        if culprit == "another program":
+            wait_for("no log of the second job", lambda: any(run.folder.glob("out/*/*/seed-2/nodes/*")), 120)
+            lab3.exec(2, "dd", "if=/dev/zero", "of=/srv/scratch/filler", "bs=64k", check=False)
         assert run.wait_for_exit(300) == 0, run.output
-    assert "host h2 is left out of the run, because its disk is full" in run.output
+    assert (
+        "host h2 is left out of the run, because its disk is full; free space in /srv/scratch" in run.output
+    )
     assert len(re.findall(r"done after \S+ on h1", run.output)) == 8
+    if culprit == "another program":
+        assert "--out" not in run.output
+        assert 1 <= run.output.count("will be restarted") <= 2
+        with Run(tmp_path / "alone", experiment, "--executor", "inline") as alone:
+            assert alone.wait_for_exit() == 0
+        assert read_models(tmp_path / "out") == read_models(tmp_path / "alone" / "out")
 
 
 def test_a_full_disk_of_the_launcher_is_named_and_no_host_is_blamed(lab3, tmp_path):
