@@ -71,8 +71,8 @@ def on_hosts(folder: Path, name: str) -> Any:
     (folder / "hosts.toml").write_text(HOSTS, encoding="utf-8")
     with pytest.MonkeyPatch.context() as monkeypatch:
         lab = Lab(folder / "hosts", ROOT, monkeypatch)
-        for name in ("h1", "h2"):
-            lab.host(name)
+        for host in ("h1", "h2"):
+            lab.host(host)
         return run_example(folder, name, executor="processes", hosts=folder / "hosts.toml")
 
 
