@@ -99,7 +99,7 @@ def test_short_gaps_in_a_trace_do_not_restart_a_message(algorithm, tmp_path):
     assert [rounds[-1] for rounds in result.column("round", "round")] == [8, 8]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="it compares the mean of three trained jobs with measurements on Linux")
 def test_fragments_at_slow_nodes_are_as_old_as_on_linux():
     """In this scenario, Linux gives DivShare no lead over Mosaic."""
     study = load_study_file(ROOT / "tests/bench/ns3/trained.toml", ())

@@ -286,7 +286,9 @@ def test_a_sweep_with_one_seed_says_that_it_cannot_test(tmp_path):
     assert "significantly better" not in text
 
 
-def test_the_use_of_time_is_drawn_for_130_variants_without_messages(tmp_path):
-    sweep = {"train.lr": [0.0001 * (1 + each) for each in range(130)]}
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("count", [3, 150])
+def test_the_use_of_time_is_drawn_for_variants_without_messages(count, tmp_path):
+    sweep = {"train.lr": [0.0001 * (1 + each) for each in range(count)]}
     tables = {"nodes": 2, "seeds": [1], "train": {"batch": 1, "local_steps": 1}, "run": {"max_rounds": 1}}
     assert plot_time_use(run(tmp_path, algorithm="centralized", sweep=sweep, **tables).logs) is not None
