@@ -58,5 +58,5 @@ def test_a_round_of_a_job_moves_one_model_each_way(machine: Machine, executor: s
 
 def test_a_job_fails_if_its_state_is_lost_with_a_trainer(machine: Machine) -> None:
     (machine.folder / "killer.py").write_text(KILLER)
-    machine.write({"killed": {"algorithm": "killer:Killer"}}, DEEP)
+    machine.write({"killed": {"algorithm": "killer:Killer", "run.on_node_failure": "stop"}}, DEEP)
     assert "was killed by SIGKILL" in machine.fail("processes")

@@ -12,7 +12,7 @@ from tests.lab.experiments import endless_experiment, finite_experiment
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import Run
-from tests.support.lab_faults import SPLIT
+from tests.support.lab_faults import IDEAL_NETWORK, SPLIT
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
@@ -37,12 +37,12 @@ def open_terminal(lab: Lab, config: Path, i: int) -> subprocess.Popen[bytes]:
 
 def test_run_survives_the_end_of_other_ssh_sessions(lab3: Lab, tmp_path: Path) -> None:
     config, hosts = write_sharing_config(lab3, tmp_path)
-    experiment = endless_experiment(nodes=4)
+    experiment, options = endless_experiment(nodes=4), ("--hosts", hosts, *SPLIT, *IDEAL_NETWORK)
     with open_terminal(lab3, config, 1) as login:
         wait_for("the login", (tmp_path / lab3.network.address(1)).exists, 30)
-        with Run(tmp_path / "first", experiment, "--hosts", hosts, *SPLIT) as first:
+        with Run(tmp_path / "first", experiment, *options) as first:
             first.wait_for_first_round(4)
-            with Run(tmp_path / "second", experiment, "--hosts", hosts, *SPLIT) as second:
+            with Run(tmp_path / "second", experiment, *options) as second:
                 second.wait_for_first_round(4)
                 first.process.send_signal(signal.SIGINT)
                 assert first.wait_for_exit() == 5, first.output

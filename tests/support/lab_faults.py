@@ -28,7 +28,7 @@ GRACE_S = 4
 SPLIT = "--spread", "nodes"
 """By default, the tiny jobs of these tests would stay on single hosts."""
 IDEAL_NETWORK = "--set", "network=ideal"
-"""A host with a new folder has an empty cache, and would need seconds to compile the emulation of TCP."""
+"""Each host needs seconds to load the emulation of TCP, or to compile it if its cache is empty."""
 STOP_ON_FAILURE = "--set", "run.on_node_failure=stop"
 RECOVER_QUICKLY = "--set", f"run.outage_timeout_s={GRACE_S}", "--set", "checkpoint.auto_every_s=0.5"
 
