@@ -38,7 +38,7 @@ assert run.logs.manifest["executor"] == "inline" and run.summary["node_avg"].min
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="its smallest case needs about 28 s of CPU time")
 def test_doc_examples_run_next_to_files_named_like_subpackages(tmp_path: Path) -> None:
     for name in ("launch", "nodes", "results", "topologies"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('not meant')")

@@ -68,6 +68,7 @@ dc.run(experiment, out="out", report=False, executor="processes")
 }
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 21 s of CPU time")
 @pytest.mark.linux
 def test_every_process_and_a_resume_see_the_arguments_of_the_script(tmp_path: Path) -> None:
     for name, text in MODULES.items():

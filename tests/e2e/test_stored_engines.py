@@ -77,6 +77,7 @@ def test_an_extended_job_keeps_its_engine(tmp_path: Path) -> None:
     assert {*decentral.read(longer).summary["rounds"]} == {62}
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 23 s of CPU time")
 def test_a_repeated_job_keeps_its_engine_but_a_new_job_is_compiled(tmp_path: Path) -> None:
     run = unpack("46fdbcc7.engines", tmp_path) / "engines"
     # The default of evaluate.batch has changed, so a test loss may round differently. The models may not.

@@ -63,7 +63,7 @@ def read_curve(run: Path, arm: str) -> Curve:
     return [(float(at), float(part["score"].mean())) for at, part in rows.groupby("time_s")]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="its smallest case needs about 20 s of CPU time")
 def test_tracker_receives_each_metric_once_across_a_resume(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(CUSTOM_TRACKERS)
     arguments = "--track", "mine:Heard", "--set=checkpoint.every=5", "--set=nodes=4", "--set=network=ideal"

@@ -24,7 +24,7 @@ def run(machine: Machine, executor: str, **variables: str):
     return output, manifest.parent, "\n".join(json.loads(manifest.read_bytes())["notes"])
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 22 s of CPU time")
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_attention_is_deterministic_and_other_models_still_run(machine: Machine, executor: str) -> None:
     arms = {

@@ -24,7 +24,7 @@ def test_the_test_gpu_computes_and_refuses_like_cuda(machine: Machine) -> None:
     machine.run_python("-P", SOURCES / "check_device.py")
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 19 s of CPU time")
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_cpu_jobs_keep_their_bits_and_do_not_start_cuda(machine: Machine, executor: str) -> None:
     machine.write({"custom": ADAM, "digits": {"train.optimizer": "Adam"}})
@@ -68,6 +68,7 @@ def test_hidden_gpu_is_refused(machine: Machine) -> None:
     assert 'CUDA_VISIBLE_DEVICES="1"' in output
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 19 s of CPU time")
 def test_results_do_not_depend_on_the_gpu_or_its_free_memory(machine: Machine) -> None:
     machine.write({"one": ON_GPU, "two": ON_GPU})
     ample = read_jobs(machine.run("inline"))
@@ -90,6 +91,7 @@ def test_estimated_memory_is_close_to_the_peak(machine: Machine) -> None:
     machine.run_python(Path(__file__).with_name("check_memory.py"), "gpu.toml")
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 17 s of CPU time")
 def test_lack_of_memory_names_the_key_to_change(machine: Machine) -> None:
     arms = {
         "default": {},
@@ -137,6 +139,7 @@ def write_host(machine: Machine) -> None:
     machine.variables["STRICT_GPU"] = "0"
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 18 s of CPU time")
 def test_inline_jobs_use_the_gpus_of_a_host(machine: Machine) -> None:
     write_host(machine)
     machine.write({"one": MOMENTUM | ON_GPU, "two": MOMENTUM | ON_GPU, "cpu": MOMENTUM})

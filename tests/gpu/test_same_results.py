@@ -64,8 +64,7 @@ def custom(task: str, **train) -> dict:
     return {"data.name": f"gpu_tasks:{task}"} | {f"train.{key}": value for key, value in train.items()}
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 33 s of CPU time")
 @pytest.mark.parametrize("is_small", [True, False], ids=["two arms inline", "all arms"])
 def test_optimizers_and_custom_tasks(is_small: bool, machine: Machine) -> None:
     arms = {

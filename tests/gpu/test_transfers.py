@@ -39,7 +39,7 @@ def test_optimizers_transfers_memory_and_precision_of_single_learners(machine: M
     machine.run_python(Path(__file__).with_name("check_training.py"), STRICT_GPU_MB="6")
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 18 s of CPU time")
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_a_round_of_a_job_moves_one_model_each_way(machine: Machine, executor: str) -> None:
     totals = []

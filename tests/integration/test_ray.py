@@ -119,7 +119,7 @@ def test_spread_job_restarts_without_a_lost_ray_node(tmp_path: Path) -> None:
     clean_up_after_killed_agent()
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 18 s of CPU time")
 @pytest.mark.parametrize("network", ["emulated", "real"])
 def test_the_same_bits_as_in_one_process(network: str, raylets: dict[str, int], tmp_path: Path) -> None:
     expected = inline_results(tmp_path / "inline", short_experiment(5))

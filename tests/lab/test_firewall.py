@@ -88,6 +88,7 @@ def prepare(folder):
     return folder
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 19 s of CPU time")
 def test_a_job_is_split_only_if_the_hosts_can_connect(lab3, tmp_path):
     expected = inline_results(prepare(tmp_path / "here"), EXPERIMENT)
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", cores=1)

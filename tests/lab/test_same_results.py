@@ -112,6 +112,7 @@ def listening_ports(lab: Lab, i: int) -> set[int]:
     return {int(line.split()[3].rpartition(":")[2]) for line in lines}
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 18 s of CPU time")
 def test_clocks_minutes_apart_and_occupied_ports(
     lab3: Lab, here: Callable[[str], Results], tmp_path: Path
 ) -> None:

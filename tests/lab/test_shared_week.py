@@ -81,6 +81,7 @@ def test_doctor_names_the_files_that_the_hosts_would_lack(lab3, tmp_path):
     assert "all checks passed" not in output
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 25 s of CPU time")
 def test_large_named_files_are_copied_once(lab3, tmp_path):
     experiment = write_own_task(tmp_path / "project", 1)
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", hosts=[1, 2])

@@ -32,7 +32,7 @@ def find_different_stages(results: Any) -> list[str]:
     return [stage for stage, verdict in compare_stages(results).items() if verdict == "different"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="its smallest case needs about 18 s of CPU time")
 @pytest.mark.timeout(600)
 def test_this_machine_reproduces_the_reference_and_keeps_no_files(sockets: Path) -> None:
     """If the results have changed on purpose, run ``python -m tests.regression.doctor``.
