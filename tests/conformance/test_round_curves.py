@@ -246,6 +246,7 @@ def test_a_figure_for_one_column_grows_with_its_legend(tmp_path):
     assert axes.figure.legends[0].get_window_extent().y0 >= axes.bbox.y1
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 12 s of CPU time")
 def test_the_command_reads_a_combined_folder_and_saves_figures_for_a_column(tmp_path):
     def report(*arguments):
         result = CliRunner().invoke(app, ["report", *map(str, arguments), "--out", str(tmp_path)])

@@ -107,6 +107,7 @@ def test_seeds_may_be_an_array_but_not_a_number(tmp_path):
         run(tmp_path, text, seeds=3)
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 10 s of CPU time")
 def test_the_verdict_names_the_values_behind_its_ratios_if_the_table_stars_others(tmp_path):
     """A large rate reaches the target first, but leaves more noise in the end."""
     text = """

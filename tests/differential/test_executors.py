@@ -40,8 +40,7 @@ def _summarize(outcome: Outcome) -> tuple[object, ...]:
     return outcome.engine, outcome.models, repr([node.metrics for node in outcome.nodes])
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 15 s of CPU time")
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     "names",

@@ -81,7 +81,7 @@ def test_every_example_that_uses_torch_is_listed() -> None:
     assert {name for name, source in sources.items() if "uses_torch" in source} == {*TORCH_EXAMPLES}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="its smallest case needs about 13 s of CPU time")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", mark_exhaustive(TORCH_EXAMPLES, except_for=["cmfd"]))
 @pytest.mark.parametrize(

@@ -96,6 +96,7 @@ train(out="measured")
     assert len([*tmp_path.glob("out/*")]) == 5
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 11 s of CPU time")
 def test_a_report_is_written_once_and_a_running_run_is_refused(tmp_path: Path) -> None:
     code = """
 train()
@@ -111,6 +112,7 @@ assert report.read_text() == "kept"
     assert "is still running" in run_script(tmp_path, "fail()")
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 16 s of CPU time")
 def test_both_stages_of_a_tuning_continue_with_batch_norm_and_client_sampling(tmp_path: Path) -> None:
     code = """
 import numpy as np

@@ -135,7 +135,7 @@ def test_an_interrupted_run_keeps_its_measurements(interruption: str, tmp_path: 
         assert have_all_exited(processes)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="its smallest case needs about 12 s of CPU time")
 def test_killed_launcher_leaves_no_processes_and_its_run_resumes(tmp_path: Path) -> None:
     """The run resumes from a checkpoint and ends with the models of an undisturbed run."""
     experiment = finite_experiment(100, nodes=4) + "[checkpoint]\nevery = 5\n"

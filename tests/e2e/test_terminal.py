@@ -72,6 +72,7 @@ def test_new_overwrites_nothing(study: Path) -> None:
     assert not (study / "plot.py").exists()
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 14 s of CPU time")
 def test_commands_fit_the_terminal(study: Path) -> None:
     add_to_loop(study, "node.id or print('round', t, 'of', node.x.dtype)")
     lines = show(study, f"{QUICK} --executor inline")

@@ -223,7 +223,7 @@ def assert_curves_complete(run: Path, arm: str, points: Sequence[Sequence[float]
         np.testing.assert_allclose(scores, expected, rtol=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="its smallest case needs about 12 s of CPU time")
 def test_tensorboard_shows_every_point(often: Path, tmp_path: Path) -> None:
     """TensorBoard shows one point per step, and discards points when the step does not increase."""
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
@@ -244,7 +244,7 @@ def test_tensorboard_shows_every_point(often: Path, tmp_path: Path) -> None:
         assert b"train.lr = 0.05" in settings.tensor_proto.string_val[0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="its smallest case needs about 10 s of CPU time")
 def test_wandb_loses_nothing_offline(often: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If two folders have the same run ID, the one that is synced last replaces the other."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))

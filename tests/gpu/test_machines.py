@@ -34,7 +34,7 @@ def test_cpu_jobs_keep_their_bits_and_do_not_start_cuda(machine: Machine, execut
     assert not [*machine.counts.iterdir()]
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 17 s of CPU time")
 @pytest.mark.parametrize("executor", ["inline", "processes"])
 def test_arms_of_one_run_use_their_own_devices(machine: Machine, executor: str) -> None:
     fixed = {"compute.time_per_round": 1.0}
@@ -118,6 +118,7 @@ TASK = task(model=small, train=(np.random.default_rng().permutation(X[:48]), Y[:
 """
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 10 s of CPU time")
 def test_data_that_differs_between_processes_is_refused(machine: Machine) -> None:
     (machine.folder / "unseeded.py").write_text(UNSEEDED)
     machine.write({"unseeded": {"data.name": "unseeded:TASK", "train.device": "cuda:0"}})

@@ -56,6 +56,7 @@ def test_a_round_of_a_job_moves_one_model_each_way(machine: Machine, executor: s
     assert cost["download_bytes"] == pytest.approx(models[0].nbytes, rel=0.001)
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 13 s of CPU time")
 def test_a_job_fails_if_its_state_is_lost_with_a_trainer(machine: Machine) -> None:
     (machine.folder / "killer.py").write_text(KILLER)
     machine.write({"killed": {"algorithm": "killer:Killer", "run.on_node_failure": "stop"}}, DEEP)

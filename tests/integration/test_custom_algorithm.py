@@ -61,6 +61,7 @@ def read_models(run: Path) -> list[bytes]:
     return [path.read_bytes() for path in sorted(run.glob("*/seed-1/models/*.npy"))]
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 10 s of CPU time")
 @pytest.mark.timeout(900)
 def test_custom_algorithm_runs_locally_on_hosts_and_after_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

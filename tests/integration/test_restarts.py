@@ -110,7 +110,7 @@ def read_lines(log: Path) -> list[str]:
     return log.read_text().split("\n")[:-1]
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 11 s of CPU time")
 @pytest.mark.parametrize("executor", ["processes", "inline"])
 def test_ctrl_c_saves_first(executor: str, experiment: LongRun) -> None:
     with start(experiment, "--executor", executor, "--no-report") as launcher:

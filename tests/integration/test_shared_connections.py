@@ -35,6 +35,7 @@ def open_terminal(lab: Lab, config: Path, i: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen(["ssh", *options, "-N", lab.network.address(i)])
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 15 s of CPU time")
 def test_run_survives_the_end_of_other_ssh_sessions(lab3: Lab, tmp_path: Path) -> None:
     config, hosts = write_sharing_config(lab3, tmp_path)
     experiment, options = endless_experiment(nodes=4), ("--hosts", hosts, *SPLIT, *IDEAL_NETWORK)

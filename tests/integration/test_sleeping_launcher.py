@@ -41,7 +41,7 @@ __all__ = ["long_run"]
 pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.timeout(600)]
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 14 s of CPU time")
 @pytest.mark.parametrize(
     "layout",
     [

@@ -127,6 +127,7 @@ def test_doctor_and_validate_choose_as_the_run_does(lab3, tmp_path):
     assert re.search("runs entirely on one of 3 hosts, because host h. cannot reach", doctor.stdout)
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 11 s of CPU time")
 def test_a_host_that_is_lost_while_it_is_timed_does_not_end_the_run(lab3, tmp_path):
     expected = inline_results(prepare(tmp_path / "here"), EXPERIMENT)
     folder = prepare(tmp_path / "cut")

@@ -28,7 +28,7 @@ def pull_cable(lab: Lab) -> None:
     lab.pull_cable(2)
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 11 s of CPU time")
 @pytest.mark.parametrize("strike", [power_cut, pull_cable])
 def test_run_continues_without_the_nodes_of_a_lost_host(
     strike: Callable[[Lab], None], lab3: Lab, tmp_path: Path

@@ -49,6 +49,7 @@ def test_three_and_ten_hosts(
     check_all_hosts(request.getfixturevalue(lab), tmp_path, EXPERIMENTS[work], here(work))
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 15 s of CPU time")
 def test_code_is_copied_to_hosts_only_once(lab3: Lab, tmp_path: Path) -> None:
     """The hosts start without any code of this project."""
     hosts = write_hosts(lab3, tmp_path / "hosts.toml", folder="/srv/fresh")

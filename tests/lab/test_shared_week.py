@@ -159,7 +159,7 @@ class Printing:
 """
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 12 s of CPU time")
 @pytest.mark.parametrize("culprit", ["the job", "another program"])
 def test_jobs_continue_elsewhere_if_the_disk_of_a_host_is_full(culprit, lab3, tmp_path):
     lab3.host(2).mount_small_disk("/srv/scratch", 64)

@@ -185,7 +185,7 @@ def test_a_run_continues_without_a_host_that_is_off_unless_it_needs_that_host(la
         assert not any(refused.folder.glob("out/*"))
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 11 s of CPU time")
 @pytest.mark.parametrize("spread", ["runs", "nodes"])
 def test_no_job_fails_because_one_host_cannot_load_the_task(spread, lab3, tmp_path):
     (tmp_path / "picky.py").write_text(PICKY_TASK)

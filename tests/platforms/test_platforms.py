@@ -159,6 +159,7 @@ def test_readme_experiment_is_interrupted_and_resumed_with_the_same_models(
     check_report(run, "DivShare", "92.54", "D-PSGD", "86.64")
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 17 s of CPU time")
 def test_sweep_uses_several_processes_and_is_reported_later(machine: Machine, folder: Path) -> None:
     machine.decentral(folder, "run sweep.toml --no-report --out runs")
     run = find_run(folder)
@@ -172,6 +173,7 @@ def test_sweep_uses_several_processes_and_is_reported_later(machine: Machine, fo
     check_report(run, *SWEEP_ACCURACIES)
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 10 s of CPU time")
 def test_script_without_a_main_guard_runs_once(machine: Machine, folder: Path) -> None:
     options = ', executor="inline"' if machine.is_linux else ""
     (folder / "script.py").write_text(SCRIPT.format(options=options), encoding="utf-8")
@@ -181,6 +183,7 @@ def test_script_without_a_main_guard_runs_once(machine: Machine, folder: Path) -
     assert hash_models(find_run(folder)) == SWEEP_MODELS
 
 
+@pytest.mark.exhaustive(reason="its smallest case needs about 14 s of CPU time")
 def test_inline_training_by_torch_finishes(machine: Machine, folder: Path) -> None:
     """On ARM Linux, a job that is forked after torch has started its threads must not wait for them."""
     options = "--set train.compile=false --executor inline --no-report"

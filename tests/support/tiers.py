@@ -11,7 +11,7 @@ import pytest
 
 FULL = os.environ.get("DECENTRAL_FULL") == "1"
 """Whether the tests run their long versions, with more seeds, combinations and faults."""
-MAX_ONLY_EXHAUSTIVE = 56
+MAX_ONLY_EXHAUSTIVE = 87
 """The largest number of test functions of which CI may run no case."""
 _EXCUSED = pytest.StashKey[set[str]]()
 

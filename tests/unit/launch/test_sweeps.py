@@ -450,8 +450,7 @@ def test_tuning_is_skipped_if_an_option_fixes_the_hyperparameter(tmp_path: Path)
     assert (experiment.tune, [arm.train.lr for arm in experiment.arms]) == (None, [0.1] * 4)
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 13 s of CPU time")
 @pytest.mark.parametrize("text", [EXPERIMENT + TUNE, PER_SCENARIO], ids=["overall", "per scenario"])
 def test_killed_tuning_can_be_resumed(tmp_path: Path, text: str) -> None:
     """The launcher is killed during tuning. The resumed run gives the models of an uninterrupted run."""

@@ -245,7 +245,7 @@ def test_a_released_run_has_the_settings_of_its_repeat(tmp_path, release):
     assert group(old, new) == ([arm["name"] for arm in resolved["arms"]], "")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="its smallest case needs about 13 s of CPU time")
 def test_a_released_run_and_a_new_run_combine_without_code_and_models(tmp_path):
     old = unpack("a525c882", tmp_path) / "own"
     module = tmp_path / "my_file.py"

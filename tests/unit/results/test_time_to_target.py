@@ -511,7 +511,7 @@ def test_headline_gives_the_interval_between_evaluations(run: Run, scores: Curve
     assert build_headline(with_curves(run, scores)) == sentence
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="its smallest case needs about 15 s of CPU time")
 @settings(deadline=None)
 @given(
     true=st.lists(st.tuples(st.integers(1, 40), st.integers(1, 40)), min_size=1, max_size=2),

@@ -285,7 +285,7 @@ def test_custom_python_and_folder_names_with_special_characters_work(lab: Lab) -
     assert "DECENTRAL_CACHE" not in usual.environment
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(reason="its smallest case needs about 12 s of CPU time")
 def test_incompatible_python_gets_packages_from_pip(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """A folder with one wheel serves as the package index. Without that folder, deployment fails."""
     monkeypatch.setattr(

@@ -122,8 +122,7 @@ def test_the_launcher_downloads_for_hosts_without_pip(
     assert lab.messages == []
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive_repeats
+@pytest.mark.exhaustive(reason="its smallest case needs about 12 s of CPU time")
 @pytest.mark.parametrize("online", [True, False])
 def test_pip_on_the_host_is_tried_first(online: bool, lab: Lab, site: Path, index: Path) -> None:
     host = lab.host("h1")
