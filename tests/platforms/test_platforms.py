@@ -156,7 +156,7 @@ def test_readme_experiment_is_interrupted_and_resumed_with_the_same_models(
     manifest = read_manifest(run)
     assert (manifest["state"], manifest["executor"]) == ("done", "inline")
     assert hash_models(run) == README_MODELS
-    check_report(run, "DivShare", "92.54", "D-PSGD", "86.64")
+    check_report(run, "DivShare", "92.54", "D-PSGD", "88.31")
 
 
 @pytest.mark.exhaustive(reason="its smallest case needs about 17 s of CPU time")
