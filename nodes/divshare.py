@@ -34,7 +34,7 @@ class DivShare:
         topology: the graph from which a node chooses its peers. It must be static, connected and undirected.
             By default, a node can choose any other node.
         recipients: J, the number of nodes that each fragment is sent to. A node with fewer peers sends to
-            all of them. The default is log2 of the number of nodes, rounded up to allow a regular graph.
+            all of them. The default is about log2 of ``nodes``.
         flush: whether a node drops the fragments that are still in its send queue at the end of a round. A
             transfer that has already started is completed.
         resample: whether to draw a new random assignment of parameters to fragments in every round.

@@ -23,7 +23,7 @@ class SwiftPush:
     Args:
         local_steps: H, the number of local SGD steps per round.
         recipients: J, the number of nodes that a node sends its model to. The recipients are drawn at random
-            in every round. The default is log2 of the number of nodes, rounded up to allow a regular graph.
+            in every round. The default is about log2 of ``nodes``.
         queue: what happens to unsent models when a node enqueues a new model. With ``newest``, the new model
             replaces an unsent model for the same recipient. With ``flush``, all unsent models are dropped.
             With ``backlog``, the unsent models are sent first, so the queue grows without limit if the

@@ -25,7 +25,7 @@ class Epidemic:
 
     Args:
         degree: the number of different nodes that a node sends each fragment to. It must be less than
-            ``nodes``. The default is log2 of the number of nodes, rounded up to allow a regular graph.
+            ``nodes``. The default is about log2 of ``nodes``.
         dynamic: whether each node draws new recipients in every round. If false, the recipients never change,
             so some nodes may never receive a model.
             Algorithms that are designed for a fixed graph, such as ``dpsgd``, change the default to false.

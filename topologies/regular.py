@@ -30,7 +30,7 @@ class Regular(UndirectedGraph):
     Args:
         fragments: K, the number of fragments.
         degree: the number of neighbors per node. It must be less than ``nodes``, and ``nodes`` times
-            ``degree`` must be even. The default is log2 of ``nodes``, rounded up until that holds.
+            ``degree`` must be even. The default is about log2 of ``nodes``.
         dynamic: whether to draw a new graph in every round.
             Algorithms that are designed for a fixed graph, such as ``dpsgd``, change the default to false.
         per_fragment: whether to draw a separate graph for each fragment of the model. If false, all fragments

@@ -20,8 +20,8 @@ class SmallWorld(UndirectedGraph):
     The graph is redrawn until it is connected. Nodes can have different degrees.
 
     Args:
-        degree: the mean number of neighbors per node. It must be even. The default is log2 of the number of
-            nodes, rounded up to an even number.
+        degree: the mean number of neighbors per node. It must be even. The default is about log2 of
+            ``nodes``.
         rewiring: the probability that an edge of the initial ring lattice is reconnected to a random node.
     """
 
