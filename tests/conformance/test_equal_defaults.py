@@ -64,7 +64,7 @@ def test_with_their_defaults_all_algorithms_send_equally_much(seed, tmp_path):
         if algorithm == "adpsgd":
             exchanges = min(allowed, top["train.local_steps"])
             paired = 2 * (nodes // 2) / nodes
-            answered = 0.85  # A job ends before its last requests are answered.
+            answered = 0.83  # In the shortest job, the last of three requests gets no answer.
             assert answered * paired * exchanges <= models <= exchanges
         elif algorithm == "shatter":  # A chunk makes three hops, of which some stay on one machine.
             assert allowed <= models <= 1 + 2 * allowed

@@ -52,7 +52,11 @@ def test_components_receive_their_settings_and_injected_arguments():
 @pytest.mark.parametrize(
     ("settings", "problem"),
     [
-        ({}, "algorithm.count = (not set): is required; add count"),
+        (
+            {},
+            'algorithm.count = (not set): is required; in the table algorithm = { name = "...", ... }, '
+            "add count",
+        ),
         ({"count": "3"}, 'algorithm.count = "3": must be a valid integer; remove the quotes: 3'),
         ({"count": True}, "algorithm.count = true: must be a valid integer; correct the value"),
         ({"count": 3.0}, "algorithm.count = 3.0: must be a valid integer; correct the value"),
