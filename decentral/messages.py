@@ -86,7 +86,7 @@ class Kind(IntEnum):
     """A privacy attacker's view of another node's model, for the observer. The last value is that node's ID.
     """
     CONTROL = 11
-    """The result of ``Node.control_message`` in a custom algorithm. It never replaces a ``FRAGMENT``."""
+    """The result of ``Node.control_message``. It never replaces a ``FRAGMENT``."""
 
 
 OBSERVER_KINDS = frozenset({Kind.SNAPSHOT, Kind.FINAL, Kind.SEEN})
@@ -154,6 +154,11 @@ class Message(NamedTuple):
         if self.stamp_ns is None:
             raise RunFailed(f"only a received message has arrived_ns, and only if {DECLARE_MEASURING}")
         return self.stamp_ns
+
+    @property
+    def is_control(self) -> bool:
+        """Whether the message comes from ``node.control_message``, and so carries no parameters."""
+        return self.kind is _CONTROL
 
     def with_values(self, values: ArrayLike) -> Message:
         """Return this message with other values, such as its decompressed values for ``node.update``."""
@@ -584,8 +589,7 @@ class Role(IntEnum):
     REPLY = 3
     """The reply to a request. It has the same tag as the request."""
     PING = 4
-    """Like ``LATEST``, but the receiver also sends a reply of the same size to the sender's receive buffer.
-    """
+    """Like ``LATEST``, but the receiver also sends an answer to the sender's receive buffer."""
 
 
 class Totals(NamedTuple):
@@ -629,12 +633,30 @@ class MessageInfo(NamedTuple):
     role: int
 
 
+class AnswerForm(NamedTuple):
+    """The size in bytes and the slot (see ``get_slot``) of an answer to a ping."""
+
+    nbytes: int
+    slot: int
+
+    def describe(self) -> str:
+        """Return a phrase such as ``fragment 0 with 400 bytes``."""
+        size = "1 byte" if self.nbytes == 1 else f"{self.nbytes:,} bytes"
+        if self.slot >= CONTROL_SLOTS:
+            return f"a control message with {size} in slot {self.slot - CONTROL_SLOTS}"
+        return f"fragment {self.slot} with {size}"
+
+
+LIKE_PING = AnswerForm(-1, -1)
+"""Declares that each answer has the size and the slot of its ping."""
+
+
 class Served(NamedTuple):
     """A record that a node has received a message that it must answer.
 
     ``request`` is the sequence number of the received message, and ``reply`` is the sequence number of the
     answer. ``ping`` is true if the received message has the role ``Role.PING`` instead of ``Role.REQUEST``.
-    ``delays`` belongs to a request on an emulated network.
+    ``delays`` belongs to a request on an emulated network. ``form`` is how the answer to a ping travels.
     """
 
     requester: int
@@ -642,6 +664,7 @@ class Served(NamedTuple):
     reply: int
     ping: bool
     delays: Delays | None = None
+    form: AnswerForm | None = None
 
 
 Fate: TypeAlias = Literal[

@@ -110,7 +110,9 @@ class FedAvg(ServerLink):
         kept = node.keep(**self.init_client(node))
         for t in node.rounds():
             if self._samples_clients:
-                (model,) = node.listen()
+                while not (arrived := node.listen()):
+                    continue
+                (model,) = arrived
                 node.update(adopt, [model], full_model)
                 self.train_client(node, kept)
                 node.send([(node.server, node.message(model.round, 0, full_model, age=weight))])

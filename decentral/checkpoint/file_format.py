@@ -31,7 +31,17 @@ from decentral import AnyArray
 from decentral.clock.timekeeper import LogicalProcess
 from decentral.errors import CheckpointError
 from decentral.files.atomic_write import write_atomically
-from decentral.messages import Kind, Measurements, Message, MessageInfo, Role, Served, Totals, raw_bytes
+from decentral.messages import (
+    AnswerForm,
+    Kind,
+    Measurements,
+    Message,
+    MessageInfo,
+    Role,
+    Served,
+    Totals,
+    raw_bytes,
+)
 from decentral.network.bandwidth_sharing import Flow
 from decentral.network.links import Arrival, Transfer
 from decentral.network.stored_packets import Burst, Congestion, Connection, Parcel
@@ -41,6 +51,7 @@ from decentral.node.timekeeper_protocol import (
     AdvanceRequest,
     Enqueue,
     Leave,
+    NodesFinished,
     ScoreReport,
     Stop,
     TargetReached,
@@ -61,7 +72,17 @@ _CLASSES: dict[str, Any] = {
     for cls in (
         *(tuple, set, deque, *_ENUMS, *_SLOTTED_CLASSES),
         *(AdvanceGrant, AdvanceRequest, Arrival, Enqueue, Leave, Measurements, Message, MessageInfo),
-        *(ScoreReport, Served, Stop, TargetReached, Totals, Transfer, TransferUpdate),
+        *(
+            AnswerForm,
+            NodesFinished,
+            ScoreReport,
+            Served,
+            Stop,
+            TargetReached,
+            Totals,
+            Transfer,
+            TransferUpdate,
+        ),
     )
 }
 

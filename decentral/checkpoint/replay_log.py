@@ -51,14 +51,15 @@ class Guard(Protocol):
 def _normalize(control_message: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return a copy of a node's control message without the values that may differ after a resume.
 
-    These are the payload sizes and the slots of control messages, which earlier releases computed
-    differently, and the job's time limit, which the user may have raised.
+    These are the payload sizes, the slots of control messages and the declarations of answers, in which
+    earlier releases differ, and the job's time limit, which the user may have raised.
     """
     if not isinstance(control_message, AdvanceRequest):
         return control_message
     if control_message.waits_for_round or control_message.listens:
         control_message = control_message._replace(wake_ns=0, until_ns=0)
-    puts = [put._replace(items=[*map(_normalize_item, put.items)]) for put in control_message.puts]
+    enqueues = [put for put in control_message.puts if put.answer is None]
+    puts = [put._replace(items=[*map(_normalize_item, put.items)]) for put in enqueues]
     return control_message._replace(puts=puts)
 
 

@@ -11,7 +11,8 @@
 Nothing ever waits for a report, so the rule cannot cause a deadlock. No node learns of the stop before it has
 passed the evaluation that met the target, so the stop changes nothing up to that evaluation.
 
-A job with an asynchronous server stops in the same way when the server has finished its rounds.
+A job whose asynchronous server is evaluated stops in the same way when the server has finished its rounds.
+If the nodes are evaluated, the server is a *coordinator*, which stops when the nodes have finished theirs.
 
 The node's half is ``decentral.node.stoppable_communicator``.
 """
@@ -29,7 +30,14 @@ from decentral import INFINITE_NS, NS_PER_S
 from decentral.clock.timekeeper import ALWAYS, DROP_QUEUE, IF_READY, LogicalProcess, Timekeeper
 from decentral.membership import ALWAYS_COUNTS, Membership
 from decentral.network.links import Links
-from decentral.node.timekeeper_protocol import AdvanceRequest, ScoreReport, TargetReached, TimedScore
+from decentral.node.timekeeper_protocol import (
+    AdvanceRequest,
+    Leave,
+    NodesFinished,
+    ScoreReport,
+    TargetReached,
+    TimedScore,
+)
 from decentral.state import Stateful
 from decentral.target import meets_target
 
@@ -153,12 +161,69 @@ class StoppingTimekeeper(Timekeeper):
         self._uninformed.update(range(len(self._nodes)))
         self._wake_waiting(at_ns)
 
-    def _grant(self, node_id: int, node: LogicalProcess, advance_request: AdvanceRequest, at_ns: int) -> None:
+    def _grant(
+        self,
+        node_id: int,
+        node: LogicalProcess,
+        advance_request: AdvanceRequest,
+        at_ns: int,
+        *,
+        in_vain: bool = False,
+    ) -> None:
         if self._reached_ns is not None and node_id in self._uninformed:
             self._uninformed.remove(node_id)
             self._messages.append(TargetReached(node_id, self._reached_ns))
-        super()._grant(node_id, node, advance_request, at_ns)
+        super()._grant(node_id, node, advance_request, at_ns, in_vain=in_vain)
 
     def _bound_after_grant(self, at_ns: int, lookahead_ns: int) -> int:
         # A node that knows of the stop does not train, so it may act at once.
         return super()._bound_after_grant(at_ns, lookahead_ns if self._reached_ns is None else 0)
+
+
+class CoordinatedTimekeeper(StoppingTimekeeper):
+    """A timekeeper whose last participant is a coordinator, which it stops once all nodes have ended.
+
+    The coordinator learns which nodes have finished, so that it no longer counts on them.
+    """
+
+    def __init__(self, links: Links, watch: TargetWatch | None, **options: Any) -> None:
+        super().__init__(links, watch, **options)
+        self._coordinator = len(self._nodes) - 1
+        self._running = set(range(self._coordinator))  # The nodes that have not ended in emulated time.
+        self._newly_finished: list[int] = []  # The nodes that have finished since the coordinator's grant.
+
+    def leave(self, node_id: int, at_ns: int, *, drop: bool) -> None:
+        super().leave(node_id, at_ns, drop=drop)
+        if node_id != self._coordinator:
+            self._schedule_action(at_ns, node_id, Leave(node_id, at_ns, drop))
+
+    def _process_event(self, at_ns: int, phase: int, node_id: int, serial: int, detail: Any) -> None:
+        if isinstance(detail, Leave):
+            self._newly_finished.append(node_id)
+            self._running.discard(node_id)
+            self._stop_if_ended(at_ns)
+        else:
+            super()._process_event(at_ns, phase, node_id, serial, detail)
+
+    def _give_up(self, at_ns: int) -> None:
+        self._running = {node_id for node_id in self._running if not self._nodes[node_id].lost}
+        self._stop_if_ended(at_ns)
+        super()._give_up(at_ns)
+
+    def _stop_if_ended(self, at_ns: int) -> None:
+        if not self._running and self._reached_ns is None:
+            self._stop(at_ns, INFINITE_NS)
+
+    def _grant(
+        self,
+        node_id: int,
+        node: LogicalProcess,
+        advance_request: AdvanceRequest,
+        at_ns: int,
+        *,
+        in_vain: bool = False,
+    ) -> None:
+        if node_id == self._coordinator and self._newly_finished:
+            self._messages.append(NodesFinished(node_id, self._newly_finished))
+            self._newly_finished = []
+        super()._grant(node_id, node, advance_request, at_ns, in_vain=in_vain)

@@ -45,7 +45,7 @@ from typing import Any, ClassVar, TypeAlias
 
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import Deadlock
-from decentral.messages import ANY_TAG, Delays, MessageInfo, QueueRule, Role, Served
+from decentral.messages import ANY_TAG, LIKE_PING, AnswerForm, Delays, MessageInfo, QueueRule, Role, Served
 from decentral.network.links import Arrival, Links
 from decentral.node.timekeeper_protocol import (
     BUSY,
@@ -151,7 +151,7 @@ _Event: TypeAlias = tuple[Any, ...]
 
 * ``_CHANGE``: ``detail`` is ``CHANGE_NETWORK``, or ``GIVE_UP`` to stop waiting for a failed node.
 * ``_ENQUEUE``: ``serial`` keeps a node's enqueues in order. ``detail`` is the ``Enqueue``, or
-  ``DROP_QUEUE``. In a job that stops at the target, it can also be a ``ScoreReport``.
+  ``DROP_QUEUE``. Subclasses add actions of their own, such as a ``ScoreReport``.
 * The other phases: ``serial`` is the node's ``version``. ``detail`` is ``ALWAYS`` if the request is granted
   even if messages are missing, and otherwise ``IF_READY``.
 """
@@ -209,6 +209,7 @@ class Timekeeper(Stateful):
         self.over = self.payloads_staged = False
         self._messages: list[TimekeeperMessage] = []  # The control messages that advance() returns next.
         self._needed: set[int] = set()  # The nodes whose payloads or answers another node needs.
+        self._answer_forms: dict[int, AnswerForm] = {}  # What each node has declared that it answers.
 
     @property
     def complete(self) -> bool:
@@ -255,7 +256,7 @@ class Timekeeper(Stateful):
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load a saved ``state``. If the time limit is now later, the nodes wait until the new limit."""
-        super().restore(state)
+        super().restore({"_answer_forms": {}, **state})
         timeouts: dict[_Event, int] = {}
         for node_id, node in enumerate(self._nodes):
             if (request := node.advance_request) is None:
@@ -314,7 +315,7 @@ class Timekeeper(Stateful):
     def report_scores(self, report: ScoreReport) -> None:
         """Accept a node's evaluations. Only the subclass for jobs that stop at the target uses them."""
 
-    def _schedule_action(self, at_ns: int, node_id: int, detail: ScoreReport | None) -> None:
+    def _schedule_action(self, at_ns: int, node_id: int, detail: object) -> None:
         """Schedule an action of a node, in order with the messages that the node enqueues."""
         self._order += 1
         heappush(self._event_queue, (at_ns, _ENQUEUE, node_id, self._order, detail))
@@ -410,7 +411,7 @@ class Timekeeper(Stateful):
         if not listeners or not (is_merging or any(node.left and not node.lost for node in self._nodes)):
             raise make_deadlock_error(self._nodes)
         for node_id in listeners:
-            self._grant(node_id, self._nodes[node_id], requests[node_id], at_ns)
+            self._grant(node_id, self._nodes[node_id], requests[node_id], at_ns, in_vain=True)
 
     def _safe_horizon(self, until_ns: int | None) -> tuple[int, int]:
         """Return how far the emulation can advance without the risk that a node still adds an earlier event.
@@ -441,6 +442,8 @@ class Timekeeper(Stateful):
         if phase == _ENQUEUE:
             if detail is DROP_QUEUE:
                 self._links.stop(at_ns, node_id)
+            elif detail.answer is not None:
+                self._answer_forms[node_id] = detail.answer
             else:
                 self._nodes[node_id].queue = detail.queue
                 self._links.put(at_ns, node_id, detail.items, queue=detail.queue)
@@ -536,22 +539,36 @@ class Timekeeper(Stateful):
     def _enqueue_answer(self, at_ns: int, requester: int, item: MessageInfo, delays: Delays | None) -> None:
         """Start the emulated transfer of a node's answer to the message ``item`` from the node ``requester``.
 
-        ``item`` is a message that demands an answer: a request or a ping. The timekeeper assumes that the
-        answer is as large as ``item``. The emulation can therefore continue before the node has computed the
-        answer. Answers get negative sequence numbers, to distinguish them from the messages that the node
-        enqueues itself.
+        ``item`` is a message that demands an answer: a request or a ping. The answer has the size and the
+        slot of ``item``, unless the node has declared its answers to pings. The emulation can therefore
+        continue before the node has computed the answer. Answers get negative sequence numbers, to
+        distinguish them from the messages that the node enqueues itself.
         """
         server = self._nodes[item.destination]
         server.replies += 1
         reply = -server.replies
-        ping = item.role == _PING
-        server.served.append(Served(requester, item.sequence, reply, ping, None if ping else delays))
-        role = _LATEST if ping else _REPLY
-        answer = MessageInfo(requester, item.nbytes, reply, item.tag, item.fragment, role)
-        queue: QueueRule = "newest" if ping and server.queue != "backlog" else "backlog"
+        if item.role == _REQUEST:
+            server.served.append(Served(requester, item.sequence, reply, False, delays))
+            answer = MessageInfo(requester, item.nbytes, reply, item.tag, item.fragment, _REPLY)
+            self._links.put(at_ns, item.destination, [answer], queue="backlog")
+            return
+        form = self._answer_forms.get(item.destination, LIKE_PING)
+        if form == LIKE_PING:
+            form = AnswerForm(item.nbytes, item.fragment)
+        server.served.append(Served(requester, item.sequence, reply, True, form=form))
+        answer = MessageInfo(requester, form.nbytes, reply, item.tag, form.slot, _LATEST)
+        queue: QueueRule = "backlog" if server.queue == "backlog" else "newest"
         self._links.put(at_ns, item.destination, [answer], queue=queue)
 
-    def _grant(self, node_id: int, node: LogicalProcess, advance_request: AdvanceRequest, at_ns: int) -> None:
+    def _grant(
+        self,
+        node_id: int,
+        node: LogicalProcess,
+        advance_request: AdvanceRequest,
+        at_ns: int,
+        *,
+        in_vain: bool = False,
+    ) -> None:
         """Tell a waiting node that its clock is now at ``at_ns``, and which messages have arrived for it.
 
         This is the reply to the node's ``advance_request``. The method also updates the earliest time at
@@ -578,7 +595,9 @@ class Timekeeper(Stateful):
         measured = None if self._links.meter is None else self._links.meter.take(node_id, at_ns)
         delays = None if self._links.tracker is None else self._links.tracker.take(node_id)
         self._messages.append(
-            AdvanceGrant(node_id, at_ns, complete, arrived, served, started, totals, measured, delays)
+            AdvanceGrant(
+                node_id, at_ns, complete, arrived, served, started, totals, measured, delays, in_vain
+            )
         )
         self._needed.update([request.requester for request in served])
         self._needed.update(

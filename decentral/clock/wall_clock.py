@@ -20,19 +20,23 @@ import numpy as np
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.clock.timekeeper import Timekeeper
 from decentral.files.event_log import Value
-from decentral.messages import ANY_TAG, Message, QueueRule, Role
-from decentral.network.links import Links
+from decentral.messages import ANY_TAG, Delays, Message, MessageInfo, QueueRule, Role
+from decentral.network.links import Arrival, Links
 from decentral.node.communicator import Communicator, Outgoing
 from decentral.node.timekeeper_protocol import (
     COMPUTING,
     AdvanceGrant,
     AdvanceRequest,
+    NodesFinished,
     TimekeeperMessage,
     TransferUpdate,
 )
 from decentral.training.interfaces import Poll
 
 T = TypeVar("T")
+
+_FIRST_REQUEST = "first request"
+"""The action that follows a node's first request, and with it the node's declaration of its answers."""
 
 
 class WallClock:
@@ -173,6 +177,8 @@ class RealTimekeeper(Timekeeper):
         self._started = clock is not None
         self._clock = clock or WallClock()
         self._offset_ns: dict[int, int] = {}
+        self._declared: set[int] = set()  # The nodes whose first request has taken effect.
+        self._early_pings: list[Arrival] = []  # The pings that have arrived at the other nodes.
 
     def request_advance(self, advance_request: AdvanceRequest) -> None:
         """Record that a node wants to wait until a given time, or until messages arrive.
@@ -181,11 +187,30 @@ class RealTimekeeper(Timekeeper):
         also lists the node's new outgoing messages, which are enqueued at the current time.
         """
         node, wake_ns = advance_request.node, advance_request.wake_ns
+        is_first = node not in self._offset_ns
         now_ns = self._sync_clock(node, advance_request.at_ns)
         if wake_ns < INFINITE_NS:
             wake_ns += self._offset_ns[node]
         puts = [put._replace(at_ns=now_ns) for put in advance_request.puts]
         super().request_advance(advance_request._replace(at_ns=now_ns, puts=puts, wake_ns=wake_ns))
+        if is_first:
+            self._schedule_action(now_ns, node, _FIRST_REQUEST)
+
+    def _enqueue_answer(self, at_ns: int, requester: int, item: MessageInfo, delays: Delays | None) -> None:
+        """Enqueue an answer, but hold back a ping until its receiver has declared what it answers."""
+        if item.role == Role.PING and item.destination not in self._declared:
+            self._early_pings.append(Arrival(at_ns, requester, item))
+        else:
+            super()._enqueue_answer(at_ns, requester, item, delays)
+
+    def _process_event(self, at_ns: int, phase: int, node_id: int, serial: int, detail: Any) -> None:
+        if detail is not _FIRST_REQUEST:
+            super()._process_event(at_ns, phase, node_id, serial, detail)
+            return
+        self._declared.add(node_id)
+        pings, self._early_pings = self._early_pings, []
+        for ping in pings:
+            self._enqueue_answer(at_ns, ping.sender, ping.item, None)
 
     def leave(self, node_id: int, at_ns: int, *, drop: bool) -> None:
         """Record that a node finishes its rounds now. ``at_ns`` is the time on the node's own clock."""
@@ -203,7 +228,7 @@ class RealTimekeeper(Timekeeper):
         return [self._convert_times(message) for message in super().advance()]
 
     def _convert_times(self, message: TimekeeperMessage) -> TimekeeperMessage:
-        if isinstance(message, TransferUpdate):
+        if isinstance(message, TransferUpdate | NodesFinished):
             return message
         offset_ns = self._offset_ns.get(message.node, 0)
         if isinstance(message, AdvanceGrant) and message.delays:

@@ -12,6 +12,7 @@ from typing import IO, Any, Literal, Protocol, TypeAlias
 import numpy as np
 
 from decentral.files.atomic_write import make_write_error
+from decentral.files.wait_fields import WaitPeriod
 from decentral.system import retry_while_in_use
 
 
@@ -25,7 +26,7 @@ def _report_write_errors(path: Path) -> Iterator[None]:
 
 SCHEMA_VERSION = 1
 
-Value: TypeAlias = str | int | float | bool | list[int] | list[float] | list[str] | None
+Value: TypeAlias = str | int | float | bool | list[int] | list[float] | list[str] | list[WaitPeriod] | None
 EventName: TypeAlias = Literal[
     "header",
     "round",

@@ -9,12 +9,13 @@ from typing import Any
 import numpy as np
 
 from decentral.errors import RunFailed, format_problem
+from decentral.files.wait_fields import WAIT_FIELDS
 
 ROUND_FIELDS = frozenset(
     (
         *("event", "node", "round", "time_s", "wall_s", "train_s", "wait_s", "train_loss", "staleness"),
         *("total_bytes", "total_meta", "made", "made_bytes", "sent", "received", "aggregated", "replaced"),
-        *("discarded", "dropped", "dropped_bytes"),
+        *("discarded", "dropped", "dropped_bytes", "wait_periods", *WAIT_FIELDS.values()),
     )
 )
 """The fields that decentral itself logs for each round. All other fields come from ``node.record``."""

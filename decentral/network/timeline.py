@@ -186,14 +186,15 @@ class ComputeSchedule:
 
     def away_ns(self, from_ns: int, until_ns: int) -> int:
         """Return how long the node is offline between ``from_ns`` and ``until_ns``."""
-        absences = self._absences_between(from_ns, until_ns)
+        absences = self.list_absences(from_ns, until_ns)
         return sum(min(until_ns, each.until_ns) - max(from_ns, each.from_ns) for each in absences)
 
     def first_absence(self, from_ns: int, until_ns: int) -> Absence | None:
         """Return the node's first offline interval that overlaps ``from_ns`` to ``until_ns``, or None."""
-        return next(self._absences_between(from_ns, until_ns), None)
+        return next(self.list_absences(from_ns, until_ns), None)
 
-    def _absences_between(self, from_ns: int, until_ns: int) -> Iterator[Absence]:
+    def list_absences(self, from_ns: int, until_ns: int) -> Iterator[Absence]:
+        """Yield the node's offline intervals that overlap ``from_ns`` to ``until_ns``."""
         index = bisect_right(self.absences, from_ns, key=attrgetter("until_ns"))
         while index < len(self.absences) and self.absences[index].from_ns < until_ns:
             yield self.absences[index]

@@ -41,7 +41,19 @@ from typing import ClassVar, Protocol, TypeAlias, TypeVar
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import RunFailed
 from decentral.files.event_log import Value
-from decentral.messages import ANY_TAG, Kind, Message, MessageInfo, QueueRule, Role, Served, Totals, get_slot
+from decentral.messages import (
+    ANY_TAG,
+    LIKE_PING,
+    AnswerForm,
+    Kind,
+    Message,
+    MessageInfo,
+    QueueRule,
+    Role,
+    Served,
+    Totals,
+    get_slot,
+)
 from decentral.node.message_ages import MessageAges
 from decentral.node.timekeeper_protocol import (
     BUSY,
@@ -50,6 +62,7 @@ from decentral.node.timekeeper_protocol import (
     AdvanceRequest,
     Enqueue,
     NodeFailed,
+    NodesFinished,
     ScoreReport,
     Stop,
     TargetReached,
@@ -353,13 +366,18 @@ class Communicator(Stateful):
             delivered the payload.
         interrupted: Whether the last ``wait`` ended early because the node stopped waiting for a failed peer.
             The caller should then wait again for the remaining peers.
+        was_complete: Whether the last ``wait`` ended because its messages had arrived.
+        was_in_vain: Whether the last ``wait`` ended because no message could arrive.
+        answers_read_model: Whether an answer to a ping may read the model, so that it must not be made while
+            another process trains that model.
         flush_log: Runs the node's postponed evaluations (see ``NodeLog``). The communicator calls it after it
             has announced that the node computes or waits.
     """
 
     SAVED_AS: ClassVar[Mapping[str, str]] = {"_pending_answers": "_owed"}
     NOT_SAVED: ClassVar[str] = (
-        "_node _client _eager _pushes_at_once _limit_ns payload_bytes flush_log _server _tentative"
+        "_node _client _eager _pushes_at_once _limit_ns payload_bytes flush_log _server _tentative "
+        "was_complete was_in_vain answers_read_model _before_looks"
     )
     OPTIONAL: ClassVar[str] = "ages"
 
@@ -368,8 +386,10 @@ class Communicator(Stateful):
     target_reached_ns: int | None = None
     """The time of the evaluation that met the target, once the timekeeper has reported it.
 
-    It is ``INFINITE_NS`` if the job stops because its asynchronous server has finished.
+    It is ``INFINITE_NS`` if the job stops because its asynchronous server or all its nodes have finished.
     """
+    finished_peers: set[int] | None = None
+    """The nodes that have finished their rounds. Assign a set if the node is a coordinator."""
     peer_totals: dict[int, Totals] | None = None
     """The traffic to each peer. Assign a dictionary if the node measures its links."""
 
@@ -385,7 +405,8 @@ class Communicator(Stateful):
         self.totals = Totals(0, 0, 0, 0)
         self.losses = FailedPeers()
         self.missed = 0
-        self.interrupted = False
+        self.interrupted = self.was_complete = self.was_in_vain = False
+        self.answers_read_model = False
         self.flush_log: Callable[[], None] = lambda: None
         self._node = node
         self._client = client
@@ -409,6 +430,8 @@ class Communicator(Stateful):
         self._tentative = False
         self._answer: AdvanceGrant | None = None  # A grant that has been received but not applied.
         self._stopped: Stop | None = None
+        # The lower time bound and the totals before the latest calls of ``collect``, if these found nothing.
+        self._before_looks: tuple[int, Totals] | None = None
 
     @property
     def meta_bytes(self) -> int:
@@ -419,6 +442,11 @@ class Communicator(Stateful):
     def refused(self) -> Counter[str]:
         """The number of invalid messages that the node has received and rejected so far, by reason."""
         return self._client.refused
+
+    @property
+    def knows_delays(self) -> bool:
+        """Whether the network is emulated, so that it can say where each message has waited."""
+        return True
 
     @property
     def stopped(self) -> bool:
@@ -467,6 +495,16 @@ class Communicator(Stateful):
         """
         self._server = server
 
+    def declare_answer(self, example: Message | None, *, reads_model: bool) -> None:
+        """Announce that the node answers pings with messages like ``example``, or like the ping if None."""
+        self.answers_read_model = reads_model
+        form = LIKE_PING if example is None else self._find_form(example)
+        self._check_lower_bound("declares its answers", self.now_ns())
+        self._puts.append(Enqueue(self.now_ns(), "backlog", [], form))
+
+    def _find_form(self, answer: Message) -> AnswerForm:
+        return AnswerForm(self.payload_bytes(answer), get_slot(answer))
+
     def set_tentative_lookahead(self, tentative: bool) -> None:
         """Set whether the node may act during the period without sends that it announces when it receives.
 
@@ -495,11 +533,12 @@ class Communicator(Stateful):
         Returns:
             The result of ``work``, and the newly arrived messages if the timekeeper was contacted.
         """
-        end_ns = self._now_ns + duration_ns
+        start_ns = self._now_ns
+        end_ns = start_ns + duration_ns
+        self._before_looks = None
         exceeds_bound = self._promised_ns < end_ns
-        if (
-            exceeds_bound
-        ):  # Raise the lower time bound first, so that other nodes can advance during the work.
+        if exceeds_bound:
+            # Raise the lower time bound first, so that other nodes can advance during the work.
             self._request_advance(wake_ns=end_ns, tag=COMPUTING)
         elif self._tentative:
             self._client.request_advance(AdvanceRequest(self._node, self._now_ns, [], BUSY, 0, end_ns, 0))
@@ -512,6 +551,7 @@ class Communicator(Stateful):
         if exceeds_bound or self._server is not None or self.peer_totals is not None:
             if not exceeds_bound:
                 self._request_advance(wake_ns=end_ns, tag=COMPUTING)
+            self._now_ns = start_ns  # An answer has the same time, whether it precedes the end of the work.
             return result, self._wait_for_grant(lambda: "the end of its local training", patient=patient)
         return result, []
 
@@ -544,6 +584,8 @@ class Communicator(Stateful):
                 f"already reached {latest_ns / NS_PER_S:.6f} s; enqueue messages in order of time"
             )
         self._last_put_ns = when_ns
+        if self._before_looks is not None:  # Without the looks, this call would have withdrawn the bound.
+            self._before_looks = self._now_ns, self._before_looks[1]
         if queue == "flush":
             self._flush = (when_ns, self._sequence)
         items, numbered, is_request = [], [], role is Role.REQUEST
@@ -588,6 +630,14 @@ class Communicator(Stateful):
             tag=ANY_TAG, count=0, until_ns=0, lookahead_ns=lookahead_ns, describe=description.__str__
         )
 
+    def forget_empty_looks(self) -> None:
+        """Continue as if the node had not looked for messages since it last computed, waited or took any.
+
+        A look changes when the node next contacts the timekeeper, and with that the traffic in its log.
+        """
+        if self._before_looks is not None and self._tentative:
+            self._promised_ns, self.totals = self._before_looks
+
     def wait(
         self,
         *,
@@ -617,14 +667,20 @@ class Communicator(Stateful):
             StalledError: The node received nothing within the liveness timeout.
             Deadlock: All nodes are waiting, and no message is in transit.
         """
+        if count:
+            self._before_looks = None
+        elif self._before_looks is None:
+            self._before_looks = self._promised_ns, self.totals
         until_ns = max(until_ns, self.now_ns())
         self._request_advance(wake_ns=until_ns, tag=tag, count=count, lookahead_ns=lookahead_ns)
         if count:  # Otherwise no time passes, and other nodes still wait for this node's next action.
             self.flush_log()
         return self._wait_for_grant(describe, patient=patient)
 
-    def note_taken(self, messages: Iterable[Message]) -> None:
+    def note_taken(self, messages: Sequence[Message]) -> None:
         """Record that the algorithm takes the arrived ``messages`` now."""
+        if messages:
+            self._before_looks = None
         if self.ages is not None:
             self.ages.take(messages, self.now_ns())
 
@@ -705,12 +761,15 @@ class Communicator(Stateful):
         The method also updates the earliest time at which the node may act again. This calculation must match
         the one in the timekeeper.
         """
+        self._answer_requests(wait=False)
         while self._answer is None:
             self._receive_input(describe, patient=patient, payloads=bool(self._unserved))
             self._answer_requests(wait=False)
         grant, self._answer = self._answer, None
         self._answer_requests(wait=True)
         self._now_ns = grant.at_ns
+        self.was_complete = grant.complete
+        self.was_in_vain = grant.in_vain
         self.interrupted = not grant.complete and grant.at_ns < self._wake_ns
         lookahead_ns = 0 if self.interrupted else self._lookahead_ns
         self._promised_ns = max(grant.at_ns, min(grant.at_ns + lookahead_ns, self._limit_ns))
@@ -735,12 +794,14 @@ class Communicator(Stateful):
         """Handle pending input from the timekeeper and from other nodes while this node is training.
 
         Other nodes would otherwise have to wait until the training ends. If ``until`` is a file descriptor,
-        keep handling input until that descriptor is readable.
+        another process computes, and the node keeps handling input until that descriptor is readable.
         """
+        may_answer = until is None or not self.answers_read_model
         while True:
             while (incoming := self._client.receive(False, str, payloads=bool(self._unserved))) is not None:
                 self._handle_input(incoming)
-            self._answer_requests(wait=False)
+            if may_answer:
+                self._answer_requests(wait=False)
             if until is None or self._client.wait_readable(until, payloads=bool(self._unserved)):
                 return
 
@@ -760,6 +821,10 @@ class Communicator(Stateful):
             self._stopped = incoming
         elif isinstance(incoming, TargetReached):
             self.target_reached_ns = incoming.at_ns
+            return
+        elif isinstance(incoming, NodesFinished):
+            assert self.finished_peers is not None
+            self.finished_peers.update(incoming.peers)
             return
         self._unserved.extend(incoming.served)
         self._push_started(incoming.started)
@@ -796,7 +861,7 @@ class Communicator(Stateful):
         node's current emulated time.
         """
         for _ in range(len(self._unserved)):
-            requester, request, reply, ping, delays = self._unserved[0]
+            requester, request, reply, ping, delays, form = self._unserved[0]
             has_payload = ping or self._receive_buffer.has(requester, request)
             if not has_payload and not wait and not self.losses.is_silent(requester):
                 return
@@ -808,15 +873,26 @@ class Communicator(Stateful):
             if self._server is None:
                 raise RunFailed(
                     f"node {self._node} received a request from node {requester}, but does not answer "
-                    "requests; call node.serve before the first round"
+                    f"requests; call node.{'answer_pings' if ping else 'serve'} before the first round"
                 )
             if delays is not None and self.ages is not None:
                 self.ages.add(delays, buffer_ns=0)
             answer = self._server(requester, message)._replace(sequence=reply)
+            if form is not None:
+                self._check_answer(answer, form)
             self._replies.put(reply, (requester, answer))
             if reply in self._pending_answers:
                 self._pending_answers.remove(reply)
                 self._push_started([reply])
+
+    def _check_answer(self, answer: Message, expected: AnswerForm) -> None:
+        """Raise ``RunFailed`` unless ``answer`` is the message that the network has been told of."""
+        if (form := self._find_form(answer)) != expected:
+            raise RunFailed(
+                f"node {self._node} answers a ping with {form.describe()}, but the network expects "
+                f"{expected.describe()}; an answer must be like its ping, unless you declare it with an "
+                "example: node.answer_pings(make, like=make())"
+            )
 
     def _wait_for_payload(self, sender: int, sequence: int) -> Message | None:
         """Wait for the payload of a message that has arrived in emulated time, and return it.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from math import ceil
 from typing import TYPE_CHECKING
 
@@ -102,10 +103,11 @@ class Evaluator:
 
         If this is its first averaging, the node has waited for it, so its locally trained model is skipped.
         """
-        if self.next_point_ns < self._now():
-            self._evaluate_version(
-                *self._choice.get_version(), self._now(), skips=self._choice.is_only_trained
-            )
+        self._evaluate_before_averaging_at(self._now())
+
+    def _evaluate_before_averaging_at(self, at_ns: int) -> None:
+        if self.next_point_ns < at_ns:
+            self._evaluate_version(*self._choice.get_version(), at_ns, skips=self._choice.is_only_trained)
 
     def evaluate_before_update(self) -> None:
         """Like ``evaluate_before``, for a node that calls ``Node.apply`` now."""
@@ -174,9 +176,10 @@ class Evaluator:
         The node's clock is paused meanwhile, so that the attacks do not delay the node.
         """
         if self._curious is not None:
+            of_nodes = [message for message in received if message.sender < self._node.n]
             with self._communicator.paused():
                 self._curious.inspect_messages(
-                    self._node.finished, received, fragments, self._choice.after_averaging, at_ns
+                    self._node.finished, of_nodes, fragments, self._choice.after_averaging, at_ns
                 )
 
     def stop_privacy_attacks(self) -> None:
@@ -187,7 +190,17 @@ class Evaluator:
 
     def begin_training(self) -> None:
         """Record that the node starts to train, or to compute a gradient."""
+        if self._choice.has_stepped:
+            self._communicator.forget_empty_looks()
         self._choice.starts_training(self._evaluate_until_now, in_background=self._exchanges_in_background())
+
+    def defer_empty_update(self) -> None:
+        """Record an update without messages, which counts from now unless a local step follows it."""
+        self._choice.defer_empty_update(partial(self._evaluate_before_averaging_at, self._now()))
+
+    def note_applied(self) -> None:
+        """Record that the algorithm has called ``Node.apply``."""
+        self._choice.applied(partial(self._evaluate_before_averaging_at, self._now()))
 
     def end_round(self, averagings_before: int) -> None:
         """Record the end of a round, at whose start the node had averaged ``averagings_before`` times."""

@@ -68,6 +68,8 @@ class LifeCycle:
             averagings = parts.model.choice.averagings
             yield self._core.finished
             parts.inqueue.check_leftovers(self._core.finished)
+            if parts.model.choice.count_deferred():
+                parts.round_log.note_aggregated([])
             parts.steps.complete()
             parts.evaluator.end_round(averagings)
             parts.model.statistics.end_round()
@@ -98,13 +100,15 @@ class LifeCycle:
         requests of other nodes until they have finished too.
 
         Args:
-            early: Whether the time limit or the stop at the target interrupted the algorithm. The final
-                model of a synchronous algorithm is then the model from before the unfinished round.
+            early: Whether ``TimeIsUp`` interrupted the algorithm. The final model of a synchronous algorithm
+                is then the model from before the unfinished round.
 
         Raises:
             RunFailed: The algorithm returned before its last round, so its neighbors would wait forever.
         """
         parts = self.parts
+        if parts.steps.count >= parts.local_steps:  # Otherwise, the round would have had further steps.
+            parts.model.choice.count_deferred()
         parts.evaluator.evaluate_before(self._now())  # Undoing the round must not change earlier points.
         if not early and not self._rounds_finished:
             raise RunFailed(
@@ -116,7 +120,7 @@ class LifeCycle:
         serving = parts.requests.rule is not None
         keeps_rounds = parts.synchronous or parts.sending.keeps_rounds
         # A node keeps its send queue if other nodes may wait for its last round or for its answers.
-        drop = not keeps_rounds and not serving
+        drop = not (keeps_rounds or serving or parts.requests.declares_answers)
         if parts.schedule.merge_at_end:
             parts.final_averager.average(drop=drop)
         parts.evaluator.evaluate_next_point()
@@ -143,7 +147,11 @@ class LifeCycle:
         parts = self.parts
         parts.inqueue.discard()
         noisy_updates = getattr(parts.learner, "noisy_updates", None)
-        extra_fields = {} if noisy_updates is None else {"noisy_updates": noisy_updates}
+        extra_fields = parts.clock.waits.describe()  # The waits of an unfinished round.
+        if noisy_updates is not None:
+            extra_fields["noisy_updates"] = noisy_updates
+        if reason == "done" and parts.has_unchanged_model():
+            extra_fields["unchanged_model"] = True
         if parts.model.statistics.was_repaired:
             extra_fields["repaired_variances"] = True
         if parts.links.was_read:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TypeAlias
 
 import numpy as np
@@ -76,6 +77,7 @@ class LiveModel:
         self._node = node
         self._live: FloatArray | None = None  # During training, the copy on which requests act.
         self._start: FloatArray | None = None  # The model before training, saved at the first request.
+        self._personal_before: FloatArray | None = None  # The other entries of whole before training.
         # The cached model in fragment order, with its map.
         self._snapshot: tuple[FragmentMap, FloatArray] | None = None
         self._messages: dict[int, Message] = {}  # The cached messages, by fragment.
@@ -88,10 +90,31 @@ class LiveModel:
         """
         return self.x if self._live is None else self._live
 
-    def begin_training(self) -> None:
-        """Copy the model before training, so that other nodes can average with the copy in the meantime."""
+    def begin_training(self, *, may_hide: bool = False) -> None:
+        """Copy the model before training, so that other nodes can average with the copy in the meantime.
+
+        ``may_hide`` says whether ``hide_training`` may be used during this training.
+        """
         self._live = copy_vector(self.x)
         self._start = None
+        self._personal_before = self.whole[len(self.x) :].copy() if may_hide else None
+
+    @contextmanager
+    def hide_training(self) -> Iterator[None]:
+        """Undo the current training for the duration of a ``with`` block. No step may run meanwhile.
+
+        The values change in place, because the algorithm may hold views of the model.
+        """
+        if self._live is None or self._personal_before is None:
+            yield
+            return
+        trained = copy_vector(self.whole)
+        self.x[:] = self._live
+        self.whole[len(self.x) :] = self._personal_before
+        try:
+            yield
+        finally:
+            self.whole[:] = trained
 
     def serve(self, rule: Rule, received: FloatArray) -> FloatArray:
         """Average the model with another node's model ``received``, and return the model to send back.
@@ -125,7 +148,7 @@ class LiveModel:
             self.x += self._live
             self.statistics.clip_between(self.x, trained, self._live)
         self.statistics.note_training(self.x)
-        self._live = self._start = None
+        self._live = self._start = self._personal_before = None
         self.choice.trained = True
         self.choice.stepped()
         self.clear_cache()
@@ -168,7 +191,7 @@ class LiveModel:
         self.x[:] = self._live
         if self._start is not None:  # Requests were answered during the training.
             self.choice.averaged_to(self._live)
-        self._live = self._start = None
+        self._live = self._start = self._personal_before = None
         self.choice.trained = self.choice.awaits_update = True
         self.clear_cache()
         return update

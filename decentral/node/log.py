@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
+from types import MappingProxyType
 from typing import Any, Protocol
 
 import numpy as np
@@ -122,8 +123,9 @@ class NodeLog:
         train_loss: float | None,
         staleness: float | None,
         extra: Mapping[str, Value],
+        causes: Mapping[str, Value] = MappingProxyType({}),
     ) -> None:
-        """Log a finished local round, and report it to the listener."""
+        """Log a finished local round, and report it to the listener. ``causes`` splits ``wait_ns``."""
         self._log_lost_peers(finished)
         self._log_taken_messages()
         self._write(
@@ -134,6 +136,7 @@ class NodeLog:
             train_loss=train_loss,
             staleness=staleness,
             **self._traffic_fields(),
+            **causes,
             **extra,
         )
         self._listener.progress(self._node, finished, train_loss)

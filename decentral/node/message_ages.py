@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import ClassVar
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, ClassVar
 
 from decentral import NS_PER_S
 from decentral.files.event_log import Value
@@ -13,6 +13,8 @@ from decentral.state import Stateful
 
 class MessageAges(Stateful):
     """Sums the times that one node's messages have spent in the send queue, the network and the buffer.
+
+    Control messages have sums of their own, because they are far smaller than models.
 
     Args:
         groups: For each sender, the node that represents all senders of its speed. Each group has its sums.
@@ -25,7 +27,11 @@ class MessageAges(Stateful):
         self._groups = groups
         self.logs_messages = logs_messages
         self._sums: dict[int, list[int]] = {}
+        self._control_sums: dict[int, list[int]] = {}
         self._records: list[tuple[int, int, int]] = []
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        super().restore({"_control_sums": {}, **state})
 
     def take(self, messages: Iterable[Message], now_ns: int) -> None:
         """Count the ``messages`` that the algorithm takes now."""
@@ -33,16 +39,17 @@ class MessageAges(Stateful):
             if (delays := message.delays) is None:
                 continue
             buffer_ns = now_ns - delays[3]
-            self.add(delays, buffer_ns)
+            self.add(delays, buffer_ns, is_control=message.is_control)
             if self.logs_messages:
                 self._records.append((delays[0], message.sequence, buffer_ns))
 
-    def add(self, delays: Delays, buffer_ns: int) -> None:
+    def add(self, delays: Delays, buffer_ns: int, *, is_control: bool = False) -> None:
         """Count one message that has waited for ``buffer_ns`` after its arrival."""
         sender, queue_ns, network_ns, _ = delays
         group = self._groups[sender]
-        if (sums := self._sums.get(group)) is None:
-            sums = self._sums[group] = [0, 0, 0, 0]
+        sums_by_group = self._control_sums if is_control else self._sums
+        if (sums := sums_by_group.get(group)) is None:
+            sums = sums_by_group[group] = [0, 0, 0, 0]
         sums[0] += 1
         sums[1] += queue_ns
         sums[2] += network_ns
@@ -55,10 +62,11 @@ class MessageAges(Stateful):
         return dict(zip(("sender", "sequence", "buffer_ns"), columns, strict=False))
 
     def describe(self) -> dict[str, Value]:
-        """Return the sums as log fields, which are lists with one value per group of senders."""
-        groups = sorted(self._sums)
-        fields: dict[str, Value] = {"ages_from": groups}
-        fields["ages_messages"] = [self._sums[group][0] for group in groups]
+        """Return the sums as log fields, which are lists with one value per kind and group of senders."""
+        rows = [*sorted(self._sums.items()), *sorted(self._control_sums.items())]
+        fields: dict[str, Value] = {"ages_from": [group for group, _ in rows]}
+        fields["ages_control"] = [0] * len(self._sums) + [1] * len(self._control_sums)
+        fields["ages_messages"] = [sums[0] for _, sums in rows]
         for index, name in enumerate(("ages_queue_s", "ages_network_s", "ages_buffer_s"), 1):
-            fields[name] = [self._sums[group][index] / NS_PER_S for group in groups]
+            fields[name] = [sums[index] / NS_PER_S for _, sums in rows]
         return fields

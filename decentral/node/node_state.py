@@ -41,6 +41,8 @@ _SAVED_IF_SET = {
     "_repaired_variances": ("model.statistics.was_repaired", False),
     "_cut_short": ("clock.was_cut_short", False),
     "_read_links": ("links.was_read", False),
+    "_wait_periods": ("clock.waits.saved_periods", ()),
+    "_traffic_when_in_vain": ("waiter.traffic_when_in_vain", None),
     # A resumed node must repeat its requests to the timekeeper exactly, so it keeps the checkpoint's rule.
     "_sends_any_time": ("sends_any_time", False),
 }

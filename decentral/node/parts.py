@@ -52,7 +52,6 @@ from decentral.training.gradients import StepSettings
 from decentral.training.interfaces import Learner, Poll
 
 # The layering forbids importing these packages at run time. Nodes only receive their objects.
-# The layering forbids importing these packages at run time. Nodes only receive their objects.
 if TYPE_CHECKING:
     from decentral.checkpoint.replay_log import ReplayLog
     from decentral.network.timeline import ComputeSchedule
@@ -92,6 +91,8 @@ class NodeParts:
         functions: Runs the algorithm's PyTorch functions, if the algorithm declares ``uses_torch``.
         public_count: The number of public samples.
         has_adversaries: Whether any node of the job is an adversary.
+        has_unchanged_model: Returns whether the node is a server that was evaluated only by default, and
+            that still has its initial model.
         layout: What the model's vector contains.
         sending: How the node sends its messages.
     """
@@ -123,6 +124,7 @@ class NodeParts:
         functions: FunctionHost | None = None,
         public_count: int = 0,
         has_adversaries: bool = False,
+        has_unchanged_model: Callable[[], bool] = lambda: False,
         layout: ModelLayout,
         sending: SendRules,
     ) -> None:
@@ -139,8 +141,10 @@ class NodeParts:
         self.count_labels = count_labels
         self.is_adversary = is_adversary
         self.has_adversaries = has_adversaries
+        self.has_unchanged_model = has_unchanged_model
         self.has_asynchronous_server = has_server and not synchronous
-        self.is_asynchronous_client = self.has_asynchronous_server and id != n
+        counts_server_rounds = has_server and not schedule.has_coordinator
+        self.follows_server = counts_server_rounds and not synchronous and id != n
         self.has_torch_order = layout.torch_shapes is not None and functions is not None
         self.shapes = layout.shapes or layout.torch_shapes or (("x", (d,)),)
         self.sends_any_time = sending.sends_any_time  # A checkpoint may change this rule.
@@ -222,8 +226,8 @@ class NodeParts:
             self.clock,
             # A synchronous algorithm may give each exchange of a round its own number, and a client counts
             # other rounds than its server.
-            has_staleness=not synchronous and not self.is_asynchronous_client,
-            round_ns=None if has_server else schedule.round_ns,
+            has_staleness=not synchronous and not self.follows_server,
+            round_ns=None if counts_server_rounds else schedule.round_ns,
             is_real_time=schedule.is_real_time,
             now=self._now,
             counts_bytes=schedule.evaluates_server and id == n,
@@ -262,6 +266,8 @@ class NodeParts:
             limit_ns=schedule.limit_ns,
             availability=availability,
             accept=self.accept,
+            follows_server=self.follows_server,
+            may_stay_idle=self.follows_server or schedule.has_coordinator,
         )
         self.links = LinkView(id, n + has_server, communicator, sending.find_link)
 
@@ -276,6 +282,7 @@ class NodeParts:
 
     def prepare_to_compute(self, steps: int | Fraction) -> None:
         """Wait until the node can take ``steps`` local steps, or raise ``TimeIsUp`` if it never can."""
+        self.waiter.traffic_when_in_vain = None
         self.rejoiner.wait_until_online(steps)
         self.clock.check_time_left(steps)
 
@@ -283,7 +290,7 @@ class NodeParts:
         """Train the model for ``steps`` local steps, and return the messages that arrive meanwhile."""
         work = partial(self.steps.train, steps, start_ns=self._now())
         _, arrived = self.clock.compute(work, steps * step_cost)
-        self.core.age += steps
+        self.steps.count_trained(steps)
         self.timer.enqueue_until(self._now())
         return arrived
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from decentral import INFINITE_NS, FloatArray
+from decentral.files.wait_fields import WaitCause
 from decentral.messages import Kind, Message
 from decentral.node.core import NodeCore
 from decentral.node.evaluator import Evaluator
@@ -187,7 +188,8 @@ class Rejoiner:
             node.outqueue.count([(partner, request)])
             tag = self._communicator.request(partner, request)
             deadline_ns = min(self._limit_ns, now_ns + timeout_ns)
-            self._clock.wait(tag, 1, deadline_ns, lambda: "the model of another node", 0)
+            cause: WaitCause = "deadline" if deadline_ns < self._limit_ns else "other"
+            self._clock.wait(tag, 1, deadline_ns, lambda: "the model of another node", 0, on_timeout=cause)
             timeout_ns *= 2
         if self._timer.running:  # The node had no model to send while it waited.
             self._timer.skip_until(self._now())

@@ -28,6 +28,7 @@ class RequestHandler:
     Attributes:
         rule: Answers requests to average. None until the algorithm calls ``Node.serve``.
         make_ping_answer: Creates the answer to a ping. None until the algorithm calls ``Node.answer_pings``.
+        declares_answers: Whether the algorithm has given an example of these answers.
         serves_model: Whether the node answers the requests of rejoining nodes.
         last_number: The number of the node's latest request. Requests are counted from 1.
         pending: The request that awaits its answer, or None. It is a plain tuple, because checkpoints store
@@ -45,6 +46,7 @@ class RequestHandler:
         self._whole_model = whole_model(node.d)
         self.rule: Rule | None = None
         self.make_ping_answer: Callable[[], Message] | None = None
+        self.declares_answers = False
         self.serves_model = False
         self.last_number = 0
         self.pending: tuple[int, Message, int, int] | None = None
@@ -54,6 +56,13 @@ class RequestHandler:
         """From now on, send this node's current model to any node that requests it after being offline."""
         self.serves_model = True
         self._communicator.serve(self.answer)
+
+    def answer_pings(self, make: Callable[[], Message], like: Message | None, *, reads_model: bool) -> None:
+        """From now on, answer pings with ``make()``. See ``Node.answer_pings``."""
+        self.make_ping_answer = make
+        self.declares_answers = like is not None
+        self._communicator.serve(self.answer)
+        self._communicator.declare_answer(like, reads_model=reads_model)
 
     def freeze_model(self) -> None:
         """Keep pairwise averaging from changing the model from now on.
@@ -144,10 +153,16 @@ class RequestHandler:
         """Return ``message`` with values that the algorithm cannot change later."""
         return message.copied(writable=False) if self._model.copies_messages else message
 
+    def _answer_ping(self) -> Message:
+        """Return the algorithm's answer to a ping, with the model from before the current training."""
+        if self.make_ping_answer is None:
+            raise RunFailed(f"node {self._node.id} received a ping; call node.answer_pings before the loop")
+        with self._model.hide_training():
+            return self.make_ping_answer()
+
     def _make_answer(self, requester: int, request: Message | None) -> Message:
         if request is None:
-            assert self.make_ping_answer is not None
-            return self.make_ping_answer()
+            return self._answer_ping()
         node, model, traffic = self._node, self._model, self._traffic
         if request.kind is Kind.MODEL_REQUEST:
             traffic.received += 1

@@ -8,12 +8,14 @@ from fractions import Fraction
 from typing import TYPE_CHECKING, TypeVar
 
 from decentral import INFINITE_NS
+from decentral.files.wait_fields import WaitCause
 from decentral.messages import Message
 from decentral.node.core import NodeCore
 from decentral.node.evaluator import Evaluator
 from decentral.node.request_handler import RequestHandler
 from decentral.node.round_schedule import Schedule, TimeIsUp
 from decentral.node.send_timer import SendTimer
+from decentral.node.wait_causes import WaitCauses
 from decentral.training.interfaces import Poll
 
 if TYPE_CHECKING:
@@ -45,6 +47,7 @@ class RoundClock:
     Attributes:
         train_ns: The time that the node has computed in the current round.
         wait_ns: The time that the node has waited or been offline in the current round.
+        waits: The causes of the waiting time since the node last logged a round.
         was_cut_short: Whether the time limit has ended a computation or a pause of the node.
     """
 
@@ -74,12 +77,14 @@ class RoundClock:
         self._requests = requests
         self._accept = accept
         self._log_training = log_training
+        self.waits = WaitCauses(pace, is_known=node.communicator.knows_delays)
         self.was_cut_short = False
         self.start_round()
 
     def start_round(self) -> None:
         """Start to measure the times of a new round."""
         self.train_ns = self.wait_ns = 0
+        self.waits.clear()
         self._steps_done: int | Fraction = 0  # The compute time so far, in local steps.
 
     # Durations
@@ -117,7 +122,7 @@ class RoundClock:
 
     def may_wait_long(self) -> bool:
         """Return whether the node will soon go offline, or wait for its server or for the final merge."""
-        if self._schedule.evaluates_server:
+        if self._schedule.evaluates_server or self._schedule.has_coordinator:
             return True
         if self._schedule.merge_at_end and self._node.finished == self._schedule.max_rounds:
             return True
@@ -166,6 +171,8 @@ class RoundClock:
         result, arrived = self._communicator.compute(work, duration_ns, patient=away_ns > 0)
         self.train_ns += self._now() - start_ns - away_ns
         self.wait_ns += away_ns
+        if away_ns:
+            self.waits.add_offline(start_ns, self._now())
         self._log_training(self._node.finished, start_ns)
         return result, arrived
 
@@ -177,6 +184,7 @@ class RoundClock:
             self._timer.enqueue_until(until_ns)
             _, arrived = self._communicator.compute(lambda poll: None, until_ns - now_ns, patient=True)
             self.wait_ns += until_ns - now_ns
+            self.waits.add("other", now_ns, until_ns)
             self._accept(arrived)
 
     def wait(
@@ -188,11 +196,13 @@ class RoundClock:
         lookahead_ns: int,
         *,
         patient: bool = False,
+        on_timeout: WaitCause = "other",
     ) -> None:
         """Wait until ``count`` more messages have arrived, or until the time ``until_ns``.
 
         Only messages that are marked with the number ``tag`` are counted. The node handles all messages that
-        arrive, and logs the duration as waiting time. ``Communicator.wait`` describes the other arguments.
+        arrive, and logs the duration as waiting time. ``on_timeout`` is the cause of a wait that ends without
+        its messages. ``Communicator.wait`` describes the other arguments.
 
         Raises:
             TimeIsUp: The job stops because it has reached its target, so the messages may never come.
@@ -210,4 +220,11 @@ class RoundClock:
                 patient=patient,
             )
         self._accept(arrived)
-        self.wait_ns += self._now() - start_ns
+        end_ns = self._now()
+        self.wait_ns += end_ns - start_ns
+        if self._communicator.was_complete:
+            self.waits.add_ended_by_message(start_ns, end_ns, arrived, tag)
+        elif self._communicator.interrupted and on_timeout != "pause":
+            self.waits.add("other", start_ns, end_ns)
+        else:
+            self.waits.add(on_timeout, start_ns, end_ns)

@@ -113,5 +113,7 @@ class RoundLog:
             wait_ns=self._clock.wait_ns,
             train_loss=train_loss,
             staleness=sum(staleness) / len(staleness) if staleness else None,
+            causes=self._clock.waits.describe(),
             extra=self.fields,
         )
+        self._clock.waits.clear()

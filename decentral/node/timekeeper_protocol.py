@@ -14,6 +14,7 @@ from decentral.codec import Codec
 from decentral.errors import WireError
 from decentral.messages import (
     ANY_TAG,
+    AnswerForm,
     Delays,
     Fate,
     Measurements,
@@ -41,11 +42,13 @@ class Enqueue(NamedTuple):
     """An instruction to add the messages in ``items`` to a node's send queue at the time ``at_ns``.
 
     ``queue`` is the rule that decides whether the messages already in the send queue are kept or dropped.
+    An instruction with ``answer`` has no messages. It declares how the node answers pings from then on.
     """
 
     at_ns: int
     queue: QueueRule
     items: list[MessageInfo]
+    answer: AnswerForm | None = None
 
 
 class AdvanceRequest(NamedTuple):
@@ -107,6 +110,7 @@ class AdvanceGrant(NamedTuple):
         totals: The messages and bytes that the node has sent and dropped so far.
         measured: The details for an algorithm with ``measures_links``, and otherwise None.
         delays: The delays of the messages in ``arrived``, or None if the network does not record them.
+        in_vain: Whether the wait has ended because all nodes were waiting, and no message was under way.
     """
 
     node: int
@@ -118,6 +122,7 @@ class AdvanceGrant(NamedTuple):
     totals: Totals
     measured: Measurements | None = None
     delays: list[Delays] | None = None
+    in_vain: bool = False
 
 
 class TransferUpdate(NamedTuple):
@@ -155,6 +160,13 @@ class NodeFailed(NamedTuple):
     node: int
     peer: int
     at_ns: int
+
+
+class NodesFinished(NamedTuple):
+    """A notice to a coordinator that ``peers`` have finished their rounds. It precedes a grant."""
+
+    node: int
+    peers: list[int]
 
 
 # Messages for jobs that stop at the target. See ``decentral.clock.target_stop``.
@@ -245,7 +257,9 @@ class TrafficReport(NamedTuple):
     received: Sequence[tuple[int, int, int]] | None = None
 
 
-TimekeeperMessage: TypeAlias = AdvanceGrant | TransferUpdate | Stop | NodeFailed | TargetReached
+TimekeeperMessage: TypeAlias = (
+    AdvanceGrant | TransferUpdate | Stop | NodeFailed | NodesFinished | TargetReached
+)
 
 
 class Leave(NamedTuple):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from decentral import INFINITE_NS
+from decentral.files.wait_fields import WaitCause
 from decentral.messages import ANY_TAG, Message
 from decentral.node.availability import Availability
 from decentral.node.core import NodeCore
@@ -26,6 +27,12 @@ class Waiter:
         limit_ns: The job's time limit.
         availability: Says which nodes are online. Only the server has this information.
         accept: Handles the messages that have arrived.
+        follows_server: Whether the node is a client of an evaluated server, which ends the job.
+        may_stay_idle: Whether the node can be idle for the whole job, so that its silence is no error.
+
+    Attributes:
+        traffic_when_in_vain: The numbers of enqueued and of received messages when the node last listened in
+            vain. It is None if the node has not done so since it last computed.
     """
 
     def __init__(
@@ -38,6 +45,8 @@ class Waiter:
         limit_ns: int,
         availability: Availability | None,
         accept: Callable[[Iterable[Message]], None],
+        follows_server: bool,
+        may_stay_idle: bool,
     ) -> None:
         self._node = node
         self._inqueue = inqueue
@@ -48,7 +57,10 @@ class Waiter:
         self._limit_ns = limit_ns
         self._availability = availability
         self._accept = accept
+        self._follows_server = follows_server
+        self._may_stay_idle = may_stay_idle
         self._drained_lost_nodes: frozenset[int] = frozenset()
+        self.traffic_when_in_vain: tuple[int, int] | None = None
 
     def receive(self, t: int, expected: Iterable[Key], then_steps: int | None) -> list[Message]:
         """Wait for the ``expected`` messages of round ``t``, and return them. See ``Node.receive``."""
@@ -74,26 +86,42 @@ class Waiter:
         self._rejoiner.wait_until_online(0)  # The node may have lost its model while it waited.
         return received
 
-    def listen(self, until_ns: int, *, is_client: bool) -> list[Message]:
+    def listen(self, deadline_ns: int) -> list[Message]:
         """Wait for messages from any sender, and return the newest. See ``Node.listen``."""
+        until_ns = deadline_ns
         if self._availability is not None:
             until_ns = min(until_ns, self._availability.find_next_change_ns(self._now()))
+        cause: WaitCause = "deadline" if deadline_ns <= min(until_ns, self._limit_ns) else "other"
         received = self._node.traffic.received
         while not self._inqueue.has_news(received) and self._now() < until_ns:
             if self._now() >= self._limit_ns:
                 raise TimeIsUp
-            # A client can be idle for the whole job, so its silence is no error.
-            self._clock.wait(ANY_TAG, 1, until_ns, lambda: "any message", 0, patient=is_client)
-            if not is_client and self._communicator.interrupted and not self._communicator.stopped:
+            self._clock.wait(
+                ANY_TAG, 1, until_ns, lambda: "any message", 0, patient=self._may_stay_idle, on_timeout=cause
+            )
+            if self._follows_server or self._communicator.stopped:
+                continue
+            if self._communicator.was_in_vain:
+                self._note_vain_wait()
+            if self._communicator.interrupted:
                 break
         return self._inqueue.take_latest(then_steps=0)
+
+    def _note_vain_wait(self) -> None:
+        """Raise ``TimeIsUp`` if the node has done nothing since it last listened in vain."""
+        traffic = self._node.traffic.made, self._node.traffic.received
+        if traffic == self.traffic_when_in_vain:
+            raise TimeIsUp
+        self.traffic_when_in_vain = traffic
 
     def pause(self, duration_ns: int, *, past_limit: bool) -> None:
         """Let ``duration_ns`` pass while messages arrive. See ``Node.wait``."""
         end_ns = self._now() + duration_ns
         until_ns = end_ns if past_limit else min(end_ns, self._limit_ns)
         while self._now() < until_ns:  # The wait ends early when a lost node is given up.
-            self._clock.wait(ANY_TAG, INFINITE_NS, until_ns, lambda: "the end of a pause", lookahead_ns=0)
+            self._clock.wait(
+                ANY_TAG, INFINITE_NS, until_ns, lambda: "the end of a pause", 0, on_timeout="pause"
+            )
         if until_ns < end_ns:
             self._clock.was_cut_short = True
             raise TimeIsUp

@@ -30,8 +30,9 @@ class AlgorithmTraits:
         request_timeout_s: how long a node waits for a reply. None means that it waits forever.
         run_server: runs the algorithm's server.
         centralized: whether the server trains on the samples of all nodes.
-        evaluates_server: whether the server's model is evaluated instead of the nodes' models. This is always
-            the case if the server is asynchronous. An algorithm whose clients sit out rounds must state it.
+        evaluates_server: whether the server's model is evaluated instead of the nodes' models. This is the
+            default if the server is asynchronous. Otherwise, an algorithm whose clients sit out rounds must
+            state it.
         default_graph: the graph that an algorithm which needs one gets by default.
         static: whether the graph is drawn only once by default.
         active: the number of nodes in the graph, if only some nodes take part in a round.
@@ -107,7 +108,7 @@ def read_traits(algorithm: object, **settings: Any) -> AlgorithmTraits:
     if "only_reads_messages" not in vars(cls):
         members["only_reads_messages"] = is_built_in(cls)
     if members.get("run_server") is not None and not members.get("synchronous"):
-        members["evaluates_server"] = True
+        members.setdefault("evaluates_server", True)
     return AlgorithmTraits(**members | settings)
 
 

@@ -185,15 +185,25 @@ class WorldSpec:
     public_samples: int = 0
     """The number of samples that all nodes can use."""
     measures_links: bool = False
-    counts_all_nodes: bool = False
     """Whether the nodes learn when messages arrive, and what they have sent to each peer."""
+    counts_all_nodes: bool = False
     configured: tuple[NetworkModel, Timeline | None] | None = None
     """The experiment's network and timeline, if a trial has replaced them."""
 
     @property
     def has_asynchronous_server(self) -> bool:
-        """Whether the job has a server with rounds of its own, whose last round ends the job."""
+        """Whether the job has a server with rounds of its own."""
         return self.server is not None and not self.synchronous
+
+    @property
+    def ends_with_server(self) -> bool:
+        """Whether the job has an asynchronous server that is evaluated, and whose last round ends the job."""
+        return self.has_asynchronous_server and self.evaluates_server
+
+    @property
+    def has_coordinator(self) -> bool:
+        """Whether the job has an asynchronous server that is not evaluated, and that ends with the nodes."""
+        return self.has_asynchronous_server and not self.evaluates_server
 
     @property
     def evaluated(self) -> set[int]:

@@ -132,7 +132,7 @@ def plan_rows(jobs: Sequence[JobSpec]) -> list[list[str]]:
             sent_bytes = models * model.model_bytes
             per_job = NONE
             # The clients of an asynchronous server take part in only some of its rounds.
-            if rounds is not None and not job.world.has_asynchronous_server:
+            if rounds is not None and not job.world.ends_with_server:
                 per_job = format_bytes(sent_bytes * arm.nodes * rounds)
             traffic = [
                 f"{models:.3g}",

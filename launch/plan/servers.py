@@ -13,7 +13,7 @@ from typing import Any
 from decentral import NS_PER_S
 from decentral.errors import format_problem, format_toml_value
 from decentral.launch.experiment import registry
-from decentral.launch.experiment.algorithm_traits import AlgorithmTraits, read_class_traits
+from decentral.launch.experiment.algorithm_traits import AlgorithmTraits, read_class_traits, read_traits
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.schema import Arm, FragmentSettings
 from decentral.network.model import NetworkModel
@@ -26,6 +26,16 @@ from decentral.training.interfaces import Outline, Task, outline
 def has_server(arm: Arm) -> bool:
     """Return whether the arm's algorithm has a server."""
     return read_class_traits(arm.algorithm).run_server is not None
+
+
+def has_aggregating_server(arm: Arm) -> bool:
+    """Return whether the nodes send their models to a server, and not to each other.
+
+    A coordinator is no such server, unless it runs the loop of FedAvg.
+    """
+    traits = read_class_traits(arm.algorithm)
+    is_coordinator = not traits.synchronous and not traits.evaluates_server
+    return has_server(arm) and (not is_coordinator or bool(read_fedavg_settings(arm)))
 
 
 def is_centralized(arm: Arm) -> bool:
@@ -67,7 +77,11 @@ def find_server_problems(arm: Arm, algorithm: Any, network: NetworkModel) -> Ite
             expectation = f"{name} takes the nominal compute time per round, so it needs emulated time"
             yield format_problem(key, value, expectation, "run this arm in a separate experiment")
         return
-    if not algorithm.synchronous and (loss := network.settings.message_loss):
+    has_coordinator = not algorithm.synchronous and not read_traits(algorithm).evaluates_server
+    if has_coordinator and arm.run.clock == "wall":
+        expectation = f"{name} has an asynchronous server, which runs only in emulated time"
+        yield format_problem("run.clock", "wall", expectation, "use an emulated network and clock")
+    if not algorithm.synchronous and has_aggregating_server(arm) and (loss := network.settings.message_loss):
         expectation = f"{name} does not resend lost messages, so its clients would drop out one by one"
         yield format_problem(
             "network.message_loss", loss, expectation, "use settings that only delay messages"
@@ -81,6 +95,8 @@ def find_server_problems(arm: Arm, algorithm: Any, network: NetworkModel) -> Ite
         elif field.name == "server_download_mbps" and network.settings.contention != "both":
             expectation = 'download bandwidths have no effect with network.contention = "uplink"'
             yield format_problem(key, setting, expectation, 'set network.contention = "both" for all arms')
+    if not has_aggregating_server(arm):
+        return
     if arm.privacy is not None and arm.privacy.measures:
         expectation = (
             f"these attacks are run by nodes on the models of other nodes, but with {name}, only the server "

@@ -45,6 +45,7 @@ from decentral.launch.plan.problems import (
     translate_user_errors,
 )
 from decentral.launch.plan.processors import check_matched_processors, fill_in_compute_times
+from decentral.launch.plan.servers import has_aggregating_server
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.run_folder.input_files import find_ambiguous_paths, read_input_files
 from decentral.launch.user_code.user_modules import attach_named_files, make_importable
@@ -379,7 +380,7 @@ def _check_graph(job: JobSpec) -> None:
     round is checked.
     """
     arm, topology = job.arm, job.world.topology
-    averages_asynchronously = not job.world.synchronous and job.world.server is None
+    averages_asynchronously = not job.world.synchronous and not has_aggregating_server(arm)
     if arm.mix is not None and averages_asynchronously and (traffic := estimate_traffic(job)) is not None:
         counts = {1 + round(traffic.models)}
         run_isolated(arm, partial(check_model_counts, arm.mix, counts, needs_majority=True))

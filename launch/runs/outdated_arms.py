@@ -235,5 +235,6 @@ _AFFECTS: Mapping[Change, Callable[[JobSpec, Path], bool]] = {
     Change.STATISTICS: _has_read_statistics,
     Change.NETWORK_GRAPHS: _has_misread_graph,
     Change.TCP_FLOWS: lambda job, run: not job.world.centralized,
+    Change.COORDINATORS: lambda job, run: job.world.has_coordinator,
 }
 """Whether a change affects a job. The state of a job survives the changes that are not listed."""

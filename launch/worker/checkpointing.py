@@ -134,7 +134,8 @@ class CheckpointCommitter:
         self._nominal_ns = workload.world.compute.nominal_ns  # stored, because a new measurement would differ
         self._has_server = workload.world.server is not None
         self._evaluates_server = workload.world.evaluates_server
-        self._limits_only_server = workload.world.has_asynchronous_server
+        self._limits_only_server = workload.world.ends_with_server
+        self._has_coordinator = workload.world.has_coordinator
         self._save = WorkerSaver(job, workload.n + 1, job.network, resumed, timekeeper=timekeeper)
 
     @property
@@ -170,6 +171,8 @@ class CheckpointCommitter:
 
     def _commit(self, number: int, others: Sequence[Saved], rounds: int, cost: Mapping[str, float]) -> None:
         node_rounds = [saved.rounds for saved in sorted(others) if saved.rounds is not None]
+        if self._has_coordinator:
+            node_rounds.pop()
         limited_rounds = node_rounds[-1] if self._limits_only_server else max(node_rounds)
         if self.is_automatic and self._evaluates_server:
             rounds = node_rounds[-1]

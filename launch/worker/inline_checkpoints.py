@@ -92,7 +92,11 @@ class InlineCheckpoints:
 
     def _count_rounds(self) -> None:
         # A resumed node does not know its round until it has started to run, so never lower the count.
-        participants = self._participants[-1:] if self._world.evaluates_server else self._participants
+        participants = self._participants
+        if self._world.evaluates_server:
+            participants = participants[-1:]
+        elif self._world.has_coordinator:
+            participants = participants[:-1]
         while participants[self._ahead].node.finished > self._rounds:
             self._ahead += 1
             if self._ahead == len(participants):

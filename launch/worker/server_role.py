@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from hashlib import sha256
 
 import numpy as np
 
@@ -10,7 +11,8 @@ from decentral import AnyArray, FloatArray, aligned_zeros
 from decentral.errors import RunFailed
 from decentral.files.event_log import Value
 from decentral.node.log import Listener
-from decentral.training.interfaces import Poll, Scores
+from decentral.nodes.fedavg import FedAvg
+from decentral.training.interfaces import Learner, Poll, Scores
 
 
 class ModelWithoutData:
@@ -34,6 +36,17 @@ class ModelWithoutData:
 
     def restore(self, state: Mapping[str, AnyArray]) -> None:
         """Do nothing, because there is no optimizer state."""
+
+
+def watch_server_model(algorithm: object, learner: Learner) -> Callable[[], bool]:
+    """Return a function that says whether an evaluated server still has its initial model by mistake.
+
+    This is no mistake if the algorithm states ``evaluates_server``, or if it has the server of FedAvg.
+    """
+    if hasattr(algorithm, "evaluates_server") or getattr(type(algorithm), "run_server") is FedAvg.run_server:  # noqa: B009
+        return lambda: False
+    initial = sha256(learner.x.data).digest()
+    return lambda: sha256(learner.x.data).digest() == initial
 
 
 class SilentListener:

@@ -111,8 +111,9 @@ def _count_wire_bytes(run: Run, nodes: pd.DataFrame, hosts: AnyArray) -> dict[st
 
 
 def split_ages(run: Run) -> pd.DataFrame:
-    """Return the mean ``AGE_PARTS`` of the taken messages, by arm and class of ``sender`` and ``receiver``.
+    """Return the mean ``AGE_PARTS`` of the taken messages, by arm, ``kind``, ``sender`` and ``receiver``.
 
+    The kind is ``model`` or ``control``, or ``all`` if an older log mixes both. The others are link classes.
     A receiver has the class of its downlink if that is limited, and otherwise the class of its uplink.
     ``fraction`` is the fraction of the arm's messages.
     """
@@ -123,7 +124,9 @@ def split_ages(run: Run) -> pd.DataFrame:
     receivers = downlinks["rate_class"].where(downlinks["downlink_bps"].notna(), uplinks)
     ages = run.network.ages.astype({"from": np.int64})
     ages = ages.join(uplinks.rename("sender"), on=[*JOB, "from"]).join(receivers.rename("receiver"), on=NODE)
-    sums = ages.groupby(["arm", "sender", "receiver"], observed=True)[["messages", *AGE_PARTS]].sum()
+    kinds = ages["control"].map({0: "model", 1: "control"}).fillna("all")
+    ages["kind"] = pd.Categorical(kinds, ["all", "model", "control"], ordered=True)
+    sums = ages.groupby(["arm", "kind", "sender", "receiver"], observed=True)[["messages", *AGE_PARTS]].sum()
     table = sums[AGE_PARTS].div(sums["messages"], axis=0)
     table["fraction"] = sums["messages"] / sums["messages"].groupby("arm", observed=True).transform("sum")
     return table.reset_index()

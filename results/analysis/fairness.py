@@ -85,12 +85,26 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
     warnings += _describe_receipts(run, for_paper=for_paper)
     warnings += _describe_mixed_time_limits(run, for_paper=for_paper)
     warnings += _describe_link_knowledge(run)
+    warnings += _describe_unscored_arms(run, for_paper=for_paper)
     warnings += _describe_absent_nodes(run, for_paper=for_paper)
     if sweep_run is None:
         return warnings
     if sweep_run is not run:
         warnings += [f"Tuning: {text}" for text in describe_code_edits(sweep_run.manifest)]
     return warnings + list_grid_warnings(sweep_run, for_paper=for_paper)
+
+
+def _describe_unscored_arms(run: Run, *, for_paper: bool) -> list[str]:
+    """Return a sentence if jobs have no metrics, because their evaluated server never changed its model."""
+    arms = [job.arm for job in run.jobs if job.is_unscored]
+    if not arms:
+        return []
+    sentence = f"Jobs of {_name_arms(arms)} have no score, because their server never changed its model."
+    advice = (
+        " To evaluate the nodes' models, add `evaluates_server: ClassVar[bool] = False` to the algorithm's "
+        "class. To evaluate the server's model anyway, set it to True."
+    )
+    return [sentence if for_paper else sentence + advice]
 
 
 def _describe_absent_nodes(run: Run, *, for_paper: bool) -> list[str]:

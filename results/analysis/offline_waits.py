@@ -1,7 +1,8 @@
 """Estimate how long the arms waited for nodes that were offline.
 
-The logs do not say for whom a node waits. A wait counts while another node is offline, and only if it lasts
-until such a node returns or the job ends. The waits for a slow link end earlier.
+The logs do not say for whom a node waits if no message ends its wait. A wait therefore counts while another
+node is offline, and only if it lasts until such a node returns or the job ends. The waits for a slow link end
+earlier.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 
 from decentral.errors import ConfigError, format_problem, suggest_choice
+from decentral.files.wait_fields import WAIT_FIELDS
 from decentral.results.analysis import link_statistics, metrics, recorded
 from decentral.results.analysis.round_curves import aggregate_by_own_round
 from decentral.results.plots.labels import make_label
@@ -41,6 +42,7 @@ _ROUND_LABELS = {
     "staleness": "staleness (rounds)",
     "train_s": "training time per round (s)",
     "wait_s": "waiting time per round (s)",
+    **{field: f"waiting time per round, {cause} (s)" for cause, field in WAIT_FIELDS.items()},
     "time_s": "time (s)",
     "wall_s": "wall-clock time (s)",
     "made": "enqueued (messages/node)",

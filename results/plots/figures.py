@@ -50,6 +50,10 @@ from decentral.results.reading.run_data import JOB, Run
 
 _MAX_PANELS = 6
 _MAX_RECORDED_PLOTS = 12
+_WAIT_CAUSES = (
+    "A wait for messages is split by where the message that ended it was: not yet enqueued by its sender, in "
+    "the send queue, or on the network. "
+)
 _SWEEP_PLOTS = ("winner_map", "sweep", "sweep_time", "sweep_tops", "sweep_agreement", "time_use")
 _PANEL_PLOTS = (*_SWEEP_PLOTS, "score_time", "score_rounds", "spread_rounds", "consensus_rounds")
 """The figures that are drawn for a sweep with many arms, if it needs at most ``_MAX_PANELS`` panels."""
@@ -150,8 +154,9 @@ def plots(run: Run) -> list[Plot]:
             "time_use",
             "Where the time went",
             time_use.plot_time_use,
-            "A slow node has a much slower uplink or a much longer compute time than the other nodes. The "
-            "training time of an unfinished last round is estimated. Staleness is the mean age of the "
+            "A slow node has a much slower uplink or a much longer compute time than the other nodes. "
+            + _WAIT_CAUSES * (not run.waits.empty)
+            + "The training time of an unfinished last round is estimated. Staleness is the mean age of the "
             "aggregated messages. Dropped messages were enqueued by a node, but were removed from its queue "
             "or lost. Messages that were under way at the end do not count. A dash means that the logs have "
             "no value." + " Only evenly spaced arms are shown." * (len(run.arms) > time_use.MAX_ARMS),

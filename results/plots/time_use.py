@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -15,11 +16,26 @@ from decentral.results.plots.style import add_patch_legend, assign_row_styles, n
 from decentral.results.reading.run_data import DROPS, JOB, NODE, Job, Run
 
 MAX_ARMS = 60
-_COLORS = {"training": "#56B4E9", "waiting": "#E69F00", "offline": "#C8C8C8"}
+_CAUSES = ["sender", "queue", "network", "deadline", "pause"]
+_PARTS = {
+    "training": ("training", "#56B4E9"),
+    "sender": ("waiting: sender", "#E69F00"),
+    "queue": ("waiting: send queue", "#F0E442"),
+    "network": ("waiting: network", "#E8743B"),
+    "deadline": ("waiting: deadline", "#CC79A7"),
+    "pause": ("node.wait", "#4DBB9D"),
+    "other": ("waiting: other", "#C9B08F"),
+    "waiting": ("waiting", "#F5C871"),
+    "offline": ("offline", "#C8C8C8"),
+}
+"""The label and the color of each part of the time. ``waiting`` has no known cause."""
 
 
 def divide_time(run: Run) -> pd.DataFrame:
-    """Return the fractions of time spent training, waiting and offline, indexed by arm and node speed."""
+    """Return the fractions of time spent training, waiting and offline, indexed by arm and node speed.
+
+    If the logs have the causes of waits, each cause has a column, and ``waiting`` covers the other jobs.
+    """
     logged = run.rounds.groupby(NODE, observed=True).agg(
         train_s=("train_s", "sum"),
         last_train_s=("train_s", "last"),
@@ -30,10 +46,14 @@ def divide_time(run: Run) -> pd.DataFrame:
     nodes = nodes.join(link_statistics.classify_links(run).set_index(NODE)["rate_class"], on=NODE)
     nodes = nodes.fillna({"train_s": 0.0, "logged_s": 0.0, "used": 0.0}).set_index("node")
     jobs = dict(iter(nodes.groupby(JOB, observed=True)))
-    parts = [
-        _divide_job_time(run, job, jobs[key]) for job in run.jobs if (key := (job.arm, job.seed)) in jobs
-    ]
+    waits: Any = {} if run.waits.empty else dict(iter(run.waits.groupby(JOB, observed=True)))
+    parts = []
+    for job in run.jobs:
+        if (key := (job.arm, job.seed)) in jobs:
+            table = _divide_job_time(run, job, jobs[key])
+            parts.append(_split_waiting(table, waits[key]) if key in waits else table)
     seconds = pd.concat(parts).groupby(["arm", "is_slow"]).sum()
+    seconds = seconds[[name for name in _PARTS if name in seconds]]
     return seconds.div(seconds.sum(axis=1), axis=0).dropna()
 
 
@@ -65,10 +85,25 @@ def _divide_job_time(run: Run, job: Job, nodes: pd.DataFrame) -> pd.DataFrame:
     return table[~table.index.isin(job.lost)]
 
 
+def _split_waiting(seconds: pd.DataFrame, waits: pd.DataFrame) -> pd.DataFrame:
+    """Return the ``seconds`` of a job's nodes with a column for each cause of their ``waits``."""
+    total_s = seconds[["training", "waiting", "offline"]].sum(axis=1)
+    lengths_s = waits["end_s"].clip(upper=waits["node"].map(total_s)) - waits["start_s"]
+    by_cause = lengths_s.clip(lower=0).groupby([waits["node"], waits["cause"]], observed=True).sum()
+    causes = by_cause.unstack(fill_value=0).reindex(index=seconds.index, columns=_CAUSES, fill_value=0.0)
+    other_s = seconds["waiting"] - causes.sum(axis=1)
+    # A negative rest means that the estimated training of an unfinished round was too long.
+    training_s = seconds["training"] + other_s.clip(upper=0)
+    table = seconds.drop(columns="waiting").join(causes)
+    return table.assign(training=training_s.clip(lower=0), other=other_s.clip(lower=0))
+
+
 def plot_time_use(run: Run) -> Figure | None:
     """Plot the result of ``divide_time`` as bars, with each arm's staleness and dropped messages."""
     if run.rounds.empty or (fractions := divide_time(run)).empty:
         return None
+    fractions = fractions.loc[:, fractions.max() >= 0.001]
+    labels, colors = zip(*(_PARTS[name] for name in fractions.columns), strict=True)
     staleness = (
         link_statistics.summarize_staleness(run).groupby("arm", observed=True)["mean"].mean().to_dict()
     )
@@ -88,7 +123,7 @@ def plot_time_use(run: Run) -> Figure | None:
             axes.text(x, len(names) + (1 + len(rows)) / 2, text, ha="center", va="center", fontsize=8.5)
         names.append("")
         for is_slow, row in rows.iterrows():
-            bars = axes.barh(len(names), row, 0.85, row.cumsum() - row, color=list(_COLORS.values()))
+            bars = axes.barh(len(names), row, 0.85, row.cumsum() - row, color=colors)
             axes.bar_label(bars, [f"{x:.0f}" if x >= 4 else "" for x in row], label_type="center", fontsize=8)
             names.append(("fast", "slow")[bool(is_slow)] if rows.index.any() else "all")
     for x, heading in ((113, "staleness\n(rounds)"), (137, "dropped\nmessages (%)")):
@@ -100,5 +135,6 @@ def plot_time_use(run: Run) -> Figure | None:
     axes.grid(visible=False)
     axes.spines["left"].set_visible(False)
     axes.spines["bottom"].set_bounds(0, 100)
-    add_patch_legend(figure, [Patch(facecolor=color, label=name) for name, color in _COLORS.items()])
+    patches = [Patch(facecolor=color, label=label) for label, color in zip(labels, colors, strict=True)]
+    add_patch_legend(figure, patches, min(len(patches), 4))
     return figure

@@ -22,6 +22,7 @@ _DTYPES: dict[str, Any] = {
     "bytes": np.int64,
     "fate": object,
     **dict.fromkeys(("enqueued_s", "started_s", "arrived_s", "taken_s"), np.float64),
+    "sequence": np.int64,
 }
 _KEY = ["sender", "sequence"]
 

@@ -46,6 +46,7 @@ from decentral.results.reading.run_data import (
     Run,
     StoredRun,
 )
+from decentral.results.reading.wait_table import fill_in_causes
 
 _FIDELITY_FIELDS = (
     ("late_ms", "messages late by", 1.0, " ms"),
@@ -107,6 +108,8 @@ def read_logs(stored: StoredRun) -> Run:
     tables = {kind: reader.build_table(kind, arms) for kind in FIELDS}
     server_rounds = reader.server_rounds.to_frame().astype({"arm": arms})
     server_rounds.index += len(tables["round"])
+    fill_in_causes(tables["round"])
+    fill_in_causes(server_rounds)
     server_recorded = collect_recorded_fields(server_rounds.pop(RECORDED_COLUMN), prefix=SERVER_PREFIX)
     recorded = collect_recorded_fields(tables["round"].pop(RECORDED_COLUMN), taken=server_recorded)
     stopped_s = {(job.arm, job.seed): job.stopped_s for job in jobs if job.stopped_s is not None}
@@ -140,6 +143,7 @@ def read_logs(stored: StoredRun) -> Run:
         problems=tuple(reader.problems),
         recorded=recorded | server_recorded,
         server_rounds=server_rounds.join(pd.DataFrame(server_recorded)) if server_recorded else server_rounds,
+        waits=reader.waits.to_frame(arms),
     )
 
 

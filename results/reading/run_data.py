@@ -15,6 +15,7 @@ from decentral.files.run_records import (
     ManifestRecord,
     ResolvedRecord,
 )
+from decentral.files.wait_fields import WAIT_FIELDS
 from decentral.membership import Membership
 from decentral.results.reading.log_file import Event
 from decentral.results.reading.message_log import read_messages
@@ -42,7 +43,10 @@ _UPLINK_FIELDS = (
     *("mean_upload_bps", "mean_download_bps", "unfinished_upload_bits", "unfinished_download_bits"),
 )
 FIELDS: Mapping[str, tuple[str, ...]] = {
-    "round": ("node", *_TIMES, "train_s", "wait_s", "train_loss", *COUNTERS, "staleness", "discarded"),
+    "round": (
+        *("node", *_TIMES, "train_s", "wait_s", "train_loss", *COUNTERS, "staleness", "discarded"),
+        *WAIT_FIELDS.values(),
+    ),
     "evaluation": (
         *("node", *_TIMES, *_EVALUATION_FIELDS, "total_bytes", "made_bytes"),
         *("trained_loss", "trained_score", "instant", "own_evaluation"),
@@ -51,7 +55,7 @@ FIELDS: Mapping[str, tuple[str, ...]] = {
     "average": ("round", "time_s", *_EVALUATION_FIELDS, "models", "consensus", "consensus_squared"),
     "uplink": _UPLINK_FIELDS,
     "server_uplink": _UPLINK_FIELDS,
-    "ages": ("node", "from", "messages", "queue_s", "network_s", "buffer_s"),
+    "ages": ("node", "from", "messages", "queue_s", "network_s", "buffer_s", "control"),
     "links": ("node", "to", *LINK_COUNTERS),
     "transfer": ("node", "to", "fragment", "tag", "start_s", "end_s", "bytes", "outcome"),
     "away": ("node", "from_s", "until_s"),
@@ -107,6 +111,8 @@ class Job:
             It is empty if all nodes always count.
         presences: the same periods, even if all nodes always count.
         read_links: whether a node or the server has called ``node.link``.
+        is_unscored: whether the job has no metrics, because its server was evaluated only by default and has
+            never changed its model.
         cut_short: whether the time limit has ended a computation or a pause of a node.
         overran: whether a node ran past the time limit in emulated time, as it could up to version 0.6.0.
     """
@@ -136,6 +142,7 @@ class Job:
     cut_short: bool = False
     overran: bool = False
     presences: tuple[tuple[int, Membership], ...] = ()
+    is_unscored: bool = False
 
     @property
     def living(self) -> int:
@@ -193,7 +200,8 @@ class Network:
         transfers_until_s: for each job whose log reached ``MAX_RECORDED_TRANSFERS``, when it did.
             ``transfers`` lacks the transfers that ended later.
         ages: the summed times of the messages that ``node`` has taken, with arm, seed and ``FIELDS["ages"]``.
-            ``from`` represents all senders with a similar upload bandwidth.
+            ``from`` represents all senders with a similar upload bandwidth. ``control`` is 1 for control
+            messages, 0 for other messages, and NaN if an older log mixes both.
     """
 
     headers: Mapping[tuple[str, int], Event]
@@ -280,6 +288,9 @@ class Run:
             is indexed by the rows of ``server_rounds``.
         server_rounds: one row per round of a job's server, with ``FIELDS["round"]`` and one column for each
             field that a server recorded. Its index continues the index of ``rounds``.
+        waits: one row per period in which a node or the server waited for one cause, with ``node``,
+            ``cause``, ``start_s``, ``end_s``, and the ``sender`` and ``sequence`` of the message that ended
+            the wait. It has no rows for the real network and for logs up to version 0.7.0.
         sources: the runs that this run combines, if any.
         view: the options of the views that were applied to the run, as text. Views set the next attributes.
         view_options: the same options as values, with one table per view.
@@ -314,6 +325,7 @@ class Run:
     tuning: Run | None = None
     shows_deviation: bool = False
     view_options: tuple[Mapping[str, Any], ...] = ()
+    waits: pd.DataFrame = field(default_factory=pd.DataFrame)
 
     @cached_property
     def messages(self) -> pd.DataFrame:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import pairwise
@@ -21,6 +22,8 @@ class ServerTraffic:
 
     def __init__(self, log: Log, nodes: int) -> None:
         self._is_evaluated = bool(log.header.get("evaluated"))
+        self._is_coordinator = bool(log.header.get("coordinator"))
+        self._round_ends_s = [event["time_s"] for event in log.events_of("round")]
         self._nodes = nodes
         events = [*map(_read_counters, (*log.events_of("round"), *log.events_of("end")))]
         self._total = events[-1] if events else _read_counters({})
@@ -45,7 +48,7 @@ class ServerTraffic:
         )
 
     def _add_by_round(self, event: Event) -> Event:
-        return _add(event, self._get_counters(event["round"]), self._nodes)
+        return _add(event, self._get_counters(event), self._nodes)
 
     def _add_to_evaluations(self, log: Log) -> Log:
         events = [self._add_by_round(each) if each["event"] == "evaluation" else each for each in log.events]
@@ -56,12 +59,18 @@ class ServerTraffic:
         rest = dict(self._total)
         for node, events in rounds.items():
             if events and node not in ends:
-                for name, value in self._get_counters(events[-1]["round"]).items():
+                for name, value in self._get_counters(events[-1]).items():
                     rest[name] -= value / self._nodes
         return {node: _add(end, rest, len(ends)) for node, end in ends.items()}
 
-    def _get_counters(self, round_: int) -> Counters:
-        return {} if self._is_evaluated else self._by_round[min(round_, len(self._by_round) - 1)]
+    def _get_counters(self, event: Event) -> Counters:
+        """Return the server's traffic at a node's ``event``."""
+        if self._is_evaluated:
+            return {}
+        if self._is_coordinator:  # Its rounds are unrelated to those of the nodes.
+            return self._by_round[bisect_right(self._round_ends_s, event["time_s"])]
+        round_: int = event["round"]
+        return self._by_round[min(round_, len(self._by_round) - 1)]
 
 
 def _read_counters(event: Event) -> Counters:

@@ -293,6 +293,7 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         accounting=tables.build_outcome_table(run),
         utilisation=tables.build_utilization_table(run),
         ages=tables.build_age_table(run),
+        holdups=tables.build_holdup_table(run),
         staleness=tables.build_staleness_table(run),
         privacy=tables.build_privacy_table(run),
         emulation=table_from_rows(headings, emulation_rows, len(headings)) if emulation_rows else None,

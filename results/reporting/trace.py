@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Mapping
 from dataclasses import replace
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,11 +29,22 @@ MAX_SLICES = 100_000
 _TRACKS = ("training", "waiting", "offline", "arrivals", "sending")
 _MIN_MICROSECONDS = 2
 """The length of a slice without duration. An arrow must start and end inside a slice."""
+_WAIT_NAMES = {
+    "sender": "waiting for node {sender} to send",
+    "queue": "waiting for the send queue of node {sender}",
+    "network": "waiting for the network from node {sender}",
+    "deadline": "waiting for a deadline",
+    "pause": "node.wait",
+    "other": "waiting",
+}
 _SIGNATURE = b'{"otherData": {"generator": "decentral"'
 
 
 class _Slice(NamedTuple):
-    """A bar on one of a node's ``_TRACKS``. An arrow links the two slices that have its number, unless 0."""
+    """A bar on one of a node's ``_TRACKS``.
+
+    An arrow leads from a transfer to each other slice that has its number in ``arrow``, unless that is 0.
+    """
 
     node: int
     track: str
@@ -54,8 +66,9 @@ def write_trace(run: Run, path: Path, seed: int | None, period: tuple[float, flo
     """
     job = _select_job(run, seed)
     name = f"{job.arm} seed {job.seed}"
-    activities = [each for each in _iterate_activities(run, job) if each.end_s > each.start_s]
     messages = replace(run, jobs=(job,)).messages.drop(columns=["arm", "seed"]).dropna(subset="started_s")
+    waits = _select_waits(run, job, messages)
+    activities = [each for each in _iterate_activities(run, job, waits) if each.end_s > each.start_s]
     starts = [*(each.start_s for each in activities), *messages["started_s"], *messages["arrived_s"].dropna()]
     duration_s = max([*starts, *(each.end_s for each in activities)], default=0.0)
     start_s, end_s = period or (0.0, sorted(starts)[MAX_SLICES] if len(starts) > MAX_SLICES else math.inf)
@@ -89,19 +102,44 @@ def _select_job(run: Run, seed: int | None) -> Job:
     return jobs[0]
 
 
-def _iterate_activities(run: Run, job: Job) -> Iterator[_Slice]:
+def _select_waits(run: Run, job: Job, messages: pd.DataFrame) -> dict[int, list[_Slice]]:
+    """Return the slices of each node's waits. The last slice of a wait has the arrow of its message."""
+    if run.waits.empty:
+        return {}
+    arrows = dict(
+        zip(zip(messages["sender"], messages["sequence"], strict=True), messages.index + 1, strict=True)
+    )
+    rows = run.waits[(run.waits["arm"] == job.arm) & (run.waits["seed"] == job.seed)]
+    slices: dict[int, list[_Slice]] = {}
+    for row in reversed(rows[rows["cause"] != "offline"].to_dict("records")):
+        details: dict[Hashable, Any] = {"cause": row["cause"]}
+        if pd.notna(row["sender"]):
+            details["sender"] = int(row["sender"])
+        name = _WAIT_NAMES[row["cause"]].format(sender=details.get("sender"))
+        name = name.replace(f"node {job.nodes}", "the server")
+        arrow = arrows.pop((row["sender"], row["sequence"]), 0)
+        wait = _Slice(row["node"], "waiting", name, row["start_s"], row["end_s"], details, arrow)
+        slices.setdefault(row["node"], []).append(wait)
+    return slices
+
+
+def _iterate_activities(run: Run, job: Job, waits: Mapping[int, list[_Slice]]) -> Iterator[_Slice]:
     """Yield the periods in which the nodes of ``job`` trained, waited and were offline."""
     folder = run.folder / str(job.folder)
     away = run.away[(run.away["arm"] == job.arm) & (run.away["seed"] == job.seed)]
     for path in [*list_files(folder / "nodes", "*.jsonl"), *folder.glob("server.jsonl")]:
         node = job.nodes if path.stem == "server" else int(path.stem)
         events = [each for each in read_log(path).events if each["event"] in ("training", "round", "end")]
+        trainings = [
+            _Slice(node, "training", f"round {event['round']}", event["start_s"], event["time_s"])
+            for event in events
+            if event["event"] == "training"
+        ]
         free_s = 0.0
-        for event in events:
-            if event["event"] == "training":
-                yield _Slice(node, "waiting", "waiting", free_s, event["start_s"])
-                free_s = event["time_s"]
-                yield _Slice(node, "training", f"round {event['round']}", event["start_s"], free_s)
+        for known in sorted([*trainings, *waits.get(node, ())], key=attrgetter("start_s")):
+            yield _Slice(node, "waiting", "waiting", free_s, known.start_s)
+            yield known
+            free_s = known.end_s
         last_s = events[-1]["time_s"] if events else 0.0
         yield _Slice(node, "waiting", "waiting", free_s, last_s)
         for from_s, until_s in away.loc[away["node"] == node, ["from_s", "until_s"]].to_numpy():
@@ -110,7 +148,7 @@ def _iterate_activities(run: Run, job: Job) -> Iterator[_Slice]:
 
 def _iterate_transfers(messages: pd.DataFrame, ends_s: pd.Series) -> Iterator[_Slice]:
     """Yield a slice for the transfer of each of the ``messages``, and another slice for its arrival."""
-    for arrow, (message, end_s) in enumerate(zip(messages.to_dict("records"), ends_s, strict=True), 1):
+    for arrow, message, end_s in zip(messages.index + 1, messages.to_dict("records"), ends_s, strict=True):
         details = {key: value for key, value in message.items() if pd.notna(value)}
         sender, receiver, start_s = message["sender"], message["receiver"], message["started_s"]
         if "arrived_s" in details:
@@ -124,6 +162,14 @@ def _iterate_events(slices: pd.DataFrame, job: Job) -> Iterator[dict[str, Any]]:
     """Yield the events that name the nodes and tracks, and then those of the slices and their arrows."""
     starts = (slices["start_s"] * 1e6).round().astype(np.int64)
     ends = (slices["end_s"] * 1e6).round().astype(np.int64).clip(lower=starts + _MIN_MICROSECONDS)
+    # The arrow to a wait must point forward, so a transfer without duration starts a little earlier.
+    is_transfer = (slices["track"] == "sending") & (slices["arrow"] > 0)
+    is_waited_for = (slices["track"] == "waiting") & slices["arrow"].isin(slices["arrow"][is_transfer])
+    wait_ends = ends[is_waited_for].set_axis(slices["arrow"][is_waited_for])
+    ends_wait = is_transfer & slices["arrow"].isin(wait_ends.index)
+    latest_starts = slices["arrow"][ends_wait].map(wait_ends) - _MIN_MICROSECONDS
+    starts[ends_wait] = starts[ends_wait].clip(upper=latest_starts)
+    slices = slices.assign(has_wait_arrow=ends_wait | is_waited_for)
     slices = slices.assign(ts=starts, end=ends, rank=slices["track"].map(_TRACKS.index), lane=0)
     for _, track in slices.groupby(["node", "track"]):
         slices.loc[track.index, "lane"] = assign_lanes(track[["ts", "end"]].to_numpy())
@@ -141,7 +187,11 @@ def _iterate_events(slices: pd.DataFrame, job: Job) -> Iterator[dict[str, Any]]:
         place = {"pid": row["pid"], "tid": row["tid"]}
         times = {"ts": row["ts"], "dur": row["end"] - row["ts"]}
         yield {"ph": "X", "name": row["name"], "cat": row["track"], **place, **times, "args": row["details"]}
-        if row["arrow"]:
-            phase = {"ph": "s"} if row["track"] == "sending" else {"ph": "f", "bp": "e"}
-            arrow = {"name": "message", "cat": "message", "id": row["arrow"]}
+        phase = {"ph": "s"} if row["track"] == "sending" else {"ph": "f", "bp": "e"}
+        if row["arrow"] and row["track"] != "waiting":
+            arrow = {"name": "message", "cat": "message", "id": 2 * row["arrow"]}
             yield {**phase, **arrow, **place, "ts": row["ts"] + 1}
+        if row["has_wait_arrow"]:
+            arrow = {"name": "ends the wait", "cat": "wait", "id": 2 * row["arrow"] + 1}
+            at = row["ts"] + 1 if row["track"] == "sending" else row["end"] - 1
+            yield {**phase, **arrow, **place, "ts": at}

@@ -124,7 +124,7 @@ def test_every_time_equals_a_calculation_on_paper(tmp_path):
     ages = [
         [value for key, value in end.items() if key.startswith("ages_")] for end in read_end_events(tmp_path)
     ]
-    assert ages == [[[1], [4], [1.8], [1.24], [0.96]], [[0], [3], [0.8], [1.83], [1.37]]]
+    assert ages == [[[1], [1], [4], [1.8], [1.24], [0.96]], [[0], [1], [3], [0.8], [1.83], [1.37]]]
 
 
 @pytest.mark.slow

@@ -229,9 +229,9 @@ def inline(folder: Path) -> Any:
 
 
 def test_every_example_is_tested() -> None:
-    """FedBuff has its tests in test_servers.py, and Argus in test_argus.py."""
+    """The other tests are in test_servers.py, test_argus.py and test_coordinated_pulls.py."""
     names = {path.parent.name for path in ROOT.glob("examples/*/*.py")}
-    assert names == {*EXAMPLES, *TORCH_EXAMPLES, "fedbuff", "argus"}
+    assert names == {*EXAMPLES, *TORCH_EXAMPLES, "fedbuff", "argus", "coordinated_pulls"}
 
 
 @pytest.mark.parametrize("name", EXAMPLES)

@@ -58,8 +58,8 @@ def report(folder, *options):
     return CliRunner().invoke(app, ["report", str(folder), *map(str, options)])
 
 
-def read_trace(folder, path, *options):
-    """Write a trace, and check its format. Return the slices by (process, thread), and the arrows."""
+def read_trace(folder, path, *options, category="message"):
+    """Write a trace, and check its format. Return the slices by (process, thread), and some arrows."""
     result = report(folder, "--trace", path, *options)
     assert result.exit_code == 0, result.output
     events = json.loads(path.read_bytes())["traceEvents"]
@@ -76,15 +76,20 @@ def read_trace(folder, path, *options):
     for event in (event for event in events if event["ph"] not in "XM"):
         assert (event["ph"], event.get("bp")) in (("s", None), ("f", "e"))
         (enclosing,) = (bar for bar in threads[event["pid"], event["tid"]] if bar[1] < event["ts"] < bar[2])
-        arrows[event["cat"], event["id"]][event["ph"]] = names[event["pid"], None], *enclosing[:2]
-    assert all(ends["s"][2] <= ends["f"][2] for ends in arrows.values())
-    return dict(tracks), sorted((ends["s"], ends["f"]) for ends in arrows.values())
+        arrows[event["cat"], event["id"]][event["ph"]] = (
+            names[event["pid"], None],
+            *enclosing[:2],
+            event["ts"],
+        )
+    assert all(ends["s"][3] <= ends["f"][3] for ends in arrows.values())
+    pairs = [(ends["s"][:3], ends["f"][:3]) for (kind, _), ends in arrows.items() if kind == category]
+    return dict(tracks), sorted(pairs)
 
 
 def test_the_trace_equals_a_calculation_on_paper(paper_run, tmp_path):
     tracks, arrows = read_trace(paper_run, tmp_path / "trace.json", "--seed", 2)
     assert {track: bars for (node, track), bars in tracks.items() if node == "node 0"} == {
-        "waiting": [("waiting", 0, 500_000), ("waiting", 1_500_000, 2_000_000)],
+        "waiting": [("node.wait", 0, 500_000), ("node.wait", 1_500_000, 2_000_000)],
         "training": [("round 0", 500_000, 1_500_000), ("round 1", 2_000_000, 3_000_000)],
         "sending": [("to 1", 1_500_000, 1_810_000), ("to 1, in_flight", 3_000_000, 3_000_002)],
         "arrivals": [("from 1", 1_810_000, 1_810_002)],
@@ -93,6 +98,28 @@ def test_the_trace_equals_a_calculation_on_paper(paper_run, tmp_path):
         (("node 0", "to 1", 1_500_000), ("node 1", "from 0", 1_810_000)),
         (("node 1", "to 0", 1_500_000), ("node 0", "from 1", 1_810_000)),
     ]
+
+
+@pytest.mark.parametrize("network", [{"name": "star", "fast_mbps": 0.008, "tcp": False}, "ideal"], ids=str)
+def test_a_wait_names_its_cause_and_has_an_arrow_from_its_message(network, tmp_path):
+    """Node 1 trains for 2 s. On the star, its model of 64 bytes then needs 64 ms, plus 2 ms of latency."""
+    timeline = [{"from_s": 0, "nodes": [1], "compute_factor": 2.0}]
+    limits = {"max_rounds": 1, "log_messages": True}
+    folder = run(
+        tmp_path,
+        nodes=2,
+        algorithm="dpsgd",
+        topology="complete",
+        network=network,
+        timeline=timeline,
+        run=limits,
+    )
+    tracks, arrows = read_trace(folder, tmp_path / "trace.json", category="wait")
+    waits = [("waiting for node 1 to send", 1_000_000, 2_000_000)]
+    if network != "ideal":
+        waits.append(("waiting for the network from node 1", 2_000_000, 2_066_000))
+    assert tracks["node 0", "waiting"] == waits
+    assert [(start[:2], end) for start, end in arrows] == [(("node 1", "to 0"), ("node 0", *waits[-1][:2]))]
 
 
 def test_a_period_keeps_the_slices_that_overlap_it_and_whole_arrows(paper_run, tmp_path, monkeypatch):

@@ -20,15 +20,17 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from decentral.files.wait_fields import WAIT_FIELDS
 from tests.regression.cases import Case, Match
 
 Summary: TypeAlias = dict[str, dict[str, Any]]
 
 WALL_CLOCK = {"wall_s", "cpu_s", "start_unix_s", "run", "host", "pid", "core", "total_meta"}
 """Log fields that differ between two runs of the same experiment (docs/guides/repeat.md)."""
-_AGES = {"ages_from", "ages_messages", "ages_queue_s", "ages_network_s", "ages_buffer_s"}
+_WAITS = {"wait_periods", *WAIT_FIELDS.values()}
+_AGES = {"ages_from", "ages_control", "ages_messages", "ages_queue_s", "ages_network_s", "ages_buffer_s"}
 _USAGE = {"mean_upload_bps", "mean_download_bps", "unfinished_upload_bits", "unfinished_download_bits"}
-_IGNORED = {*WALL_CLOCK, "model_bytes", *_AGES, *_USAGE}
+_IGNORED = {*WALL_CLOCK, "model_bytes", *_AGES, *_USAGE, *_WAITS}
 """The logs of earlier releases lack these fields, and their results must stay comparable."""
 _FROM_TRAINING = {"train_loss", "model_sha256"}
 _CONTINUOUS_METRICS = {"test_loss", "trained_loss", "consensus", "consensus_squared"}

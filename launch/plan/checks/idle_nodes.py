@@ -38,7 +38,7 @@ def check_idle_nodes(experiment: Experiment, jobs: Sequence[JobSpec]) -> None:
 def _ends_node_by_node(job: JobSpec) -> bool:
     """Return whether each node of ``job`` ends after its own rounds, although others need its models."""
     arm, world = job.arm, job.world
-    is_exempt = world.synchronous or world.server is not None or arm.algorithm.name == "alone"
+    is_exempt = world.synchronous or world.ends_with_server or arm.algorithm.name == "alone"
     if is_exempt or job.training.untrained:
         return False
     return arm.run.time_limit_s is None and has_emulated_processors(arm)

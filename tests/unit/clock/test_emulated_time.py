@@ -401,7 +401,7 @@ def test_ping_is_delivered_and_gets_a_reply(shuffle_seed: int | None) -> None:
     received: list[tuple[int, int, float]] = []
 
     def pinged(communicator: Communicator) -> None:
-        communicator.serve(lambda requester, request: message(1, value=9.0))
+        communicator.serve(lambda requester, request: message(1, size=10, value=9.0))
         _, arrived = communicator.compute(train, 100)
         assert content(arrived) == [(0, 0, 3.0)]
 

@@ -17,10 +17,10 @@ from decentral.clock.wall_clock import (
     assess_fidelity,
     measure_cpu_contention,
 )
-from decentral.messages import ANY_TAG, Role, Totals
+from decentral.messages import ANY_TAG, AnswerForm, MessageInfo, Role, Totals
 from decentral.network.links import Links
 from decentral.network.presets import Real
-from decentral.node.timekeeper_protocol import AdvanceGrant, AdvanceRequest, Stop, TrafficReport
+from decentral.node.timekeeper_protocol import AdvanceGrant, AdvanceRequest, Enqueue, Stop, TrafficReport
 from decentral.seeding import Seeds
 from tests.support.scripted_nodes import count_message_outcomes, message, network, request_until
 
@@ -129,6 +129,7 @@ def test_job_ends_at_the_same_moment_on_clocks_with_different_pauses(wall):
 def test_timekeeper_sleeps_whole_milliseconds_and_not_at_all_if_it_is_late(wall):
     timekeeper = RealTimekeeper(Links(network(2)), eager=[True, True])
     timekeeper.request_advance(request_until(0, 0, 2 * MS + 1))
+    assert not timekeeper.advance()
     assert timekeeper.wait_ms() == 3
     wall.pass_ms(9)
     assert timekeeper.wait_ms() == 0
@@ -171,3 +172,14 @@ def test_cpu_contention_counts_only_what_happened_between_the_readings():
     busy = CpuTimes(at_s=110.0, ran_s=26.0, waited_s=9.0, stolen=50, total=1200)
     assert measure_cpu_contention(before, busy) == {"waited_share": 2 / 8, "stolen_share": 0.1}
     assert measure_cpu_contention(before, busy._replace(at_s=140.0))["waited_share"] == 2 / 20
+
+
+def test_a_ping_that_precedes_the_declaration_gets_the_declared_answer(wall):
+    timekeeper = RealTimekeeper(Links(network(2)), eager=[True, True])
+    ping = Enqueue(0, "newest", [MessageInfo(1, 1, 0, 0, 0, Role.PING)])
+    timekeeper.request_advance(request_until(0, 0, 50 * MS)._replace(puts=[ping]))
+    wall.pass_ms(1)
+    assert not [each for each in timekeeper.advance() if each.served]
+    declaration = Enqueue(0, "backlog", [], AnswerForm(400, 0))
+    timekeeper.request_advance(request_until(1, 0, 50 * MS)._replace(puts=[declaration]))
+    assert [served.form for each in timekeeper.advance() for served in each.served] == [(400, 0)]

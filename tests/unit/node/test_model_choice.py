@@ -24,19 +24,22 @@ def play(events, rules, *, in_background=False):  # noqa: PLR0912
             case "gradient":
                 choice.awaits_update = True
             case "apply":
-                choice.applied()
+                choice.applied(lambda: None)
             case "average":
                 choice.aggregated()
             case "partner":
                 choice.averaged_to(whole)
             case "take" | "empty":
                 choice.took_messages(event == "take")
+            case "update":
+                choice.defer_empty_update(lambda: None)
             case "predict":
                 choice.predicted()
             case "reset" | "merge":
                 choice.replaced(keeps_training=event == "merge")
             case "end" | "late":
                 in_time = event == "end"
+                choice.count_deferred()
                 choice.round_ended(
                     rounds, averagings, lambda: None, in_background=in_background, is_in_time=in_time
                 )
@@ -63,7 +66,12 @@ def play(events, rules, *, in_background=False):  # noqa: PLR0912
         ("average gradient take apply", 4),
         ("average take end apply", 4),
         ("average take end gradient apply", 1),
-        ("average train empty train", 2),
+        ("average train empty train", 1),
+        ("average train update train", 1),
+        ("average train empty apply train", 1),
+        ("average train empty apply end", 4),
+        ("average train update end train", 2),
+        ("average train end empty train", 2),
         ("average train empty end", 2),
         ("average end train end", 1),
         ("average end train end train end", 5),
@@ -83,7 +91,7 @@ def test_the_model_after_the_latest_averaging_or_prediction_counts(events, posit
     assert play(events, ChoiceRules(idle_rounds=2)) == position
 
 
-@pytest.mark.parametrize("events", ["average train empty train", "average end train end train end"])
+@pytest.mark.parametrize("events", ["average train end empty train", "average end train end train end"])
 def test_a_node_that_exchanges_in_the_background_keeps_its_averaged_model(events):
     assert play(events, ChoiceRules(idle_rounds=2), in_background=True) == 1
 
@@ -97,6 +105,7 @@ def test_a_node_that_exchanges_in_the_background_keeps_its_averaged_model(events
         ("train average end train average late", 1),
         ("train average end average end", 1),
         ("gradient take apply average end", 3),
+        ("train empty apply end", 1),
         ("train average end reset", 4),
         ("train average end merge", 1),
         ("train average predict end train", 2),

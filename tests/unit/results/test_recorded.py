@@ -112,7 +112,7 @@ def test_a_node_logs_the_values_at_the_time_of_the_call(tmp_path: Path) -> None:
     assert result.column("round", "value")[3] == [3, 13, 23, 33, 43]
     assert result.column("round", "items")[3] == [[0], [1], [2], [3], [4]]
     logged = {key for event in result.nodes[0] if event["event"] == "round" for key in event}
-    assert logged - {"value", "items"} == ROUND_FIELDS
+    assert logged - {"value", "items"} == {name for name in ROUND_FIELDS if "wait_" not in name} | {"wait_s"}
 
 
 def test_a_name_of_the_log_fails_the_job_with_the_cause(tmp_path: Path) -> None:
