@@ -656,7 +656,8 @@ class Served(NamedTuple):
 
     ``request`` is the sequence number of the received message, and ``reply`` is the sequence number of the
     answer. ``ping`` is true if the received message has the role ``Role.PING`` instead of ``Role.REQUEST``.
-    ``delays`` belongs to a request on an emulated network. ``form`` is how the answer to a ping travels.
+    ``delays`` belongs to a request on an emulated network. ``form`` is how the answer to a ping travels, and
+    ``arrived_ns`` is when that ping arrived.
     """
 
     requester: int
@@ -665,6 +666,7 @@ class Served(NamedTuple):
     ping: bool
     delays: Delays | None = None
     form: AnswerForm | None = None
+    arrived_ns: int | None = None
 
 
 Fate: TypeAlias = Literal[

@@ -555,7 +555,7 @@ class Timekeeper(Stateful):
         form = self._answer_forms.get(item.destination, LIKE_PING)
         if form == LIKE_PING:
             form = AnswerForm(item.nbytes, item.fragment)
-        server.served.append(Served(requester, item.sequence, reply, True, form=form))
+        server.served.append(Served(requester, item.sequence, reply, True, form=form, arrived_ns=at_ns))
         answer = MessageInfo(requester, form.nbytes, reply, item.tag, form.slot, _LATEST)
         queue: QueueRule = "backlog" if server.queue == "backlog" else "newest"
         self._links.put(at_ns, item.destination, [answer], queue=queue)

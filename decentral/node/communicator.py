@@ -32,8 +32,8 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from math import inf
 from operator import attrgetter, index
 from typing import ClassVar, Protocol, TypeAlias, TypeVar
@@ -533,8 +533,7 @@ class Communicator(Stateful):
         Returns:
             The result of ``work``, and the newly arrived messages if the timekeeper was contacted.
         """
-        start_ns = self._now_ns
-        end_ns = start_ns + duration_ns
+        end_ns = self._now_ns + duration_ns
         self._before_looks = None
         exceeds_bound = self._promised_ns < end_ns
         if exceeds_bound:
@@ -551,7 +550,6 @@ class Communicator(Stateful):
         if exceeds_bound or self._server is not None or self.peer_totals is not None:
             if not exceeds_bound:
                 self._request_advance(wake_ns=end_ns, tag=COMPUTING)
-            self._now_ns = start_ns  # An answer has the same time, whether it precedes the end of the work.
             return result, self._wait_for_grant(lambda: "the end of its local training", patient=patient)
         return result, []
 
@@ -861,7 +859,7 @@ class Communicator(Stateful):
         node's current emulated time.
         """
         for _ in range(len(self._unserved)):
-            requester, request, reply, ping, delays, form = self._unserved[0]
+            requester, request, reply, ping, delays, form, arrived_ns = self._unserved[0]
             has_payload = ping or self._receive_buffer.has(requester, request)
             if not has_payload and not wait and not self.losses.is_silent(requester):
                 return
@@ -877,7 +875,8 @@ class Communicator(Stateful):
                 )
             if delays is not None and self.ages is not None:
                 self.ages.add(delays, buffer_ns=0)
-            answer = self._server(requester, message)._replace(sequence=reply)
+            with self._shown_time(arrived_ns):
+                answer = self._server(requester, message)._replace(sequence=reply)
             if form is not None:
                 self._check_answer(answer, form)
             self._replies.put(reply, (requester, answer))
@@ -885,13 +884,23 @@ class Communicator(Stateful):
                 self._pending_answers.remove(reply)
                 self._push_started([reply])
 
+    @contextmanager
+    def _shown_time(self, at_ns: int | None) -> Iterator[None]:
+        """Let the node's clock show ``at_ns`` inside the ``with`` block, unless that is None."""
+        own_ns = self._now_ns
+        self._now_ns = own_ns if at_ns is None else at_ns
+        try:
+            yield
+        finally:
+            self._now_ns = own_ns
+
     def _check_answer(self, answer: Message, expected: AnswerForm) -> None:
         """Raise ``RunFailed`` unless ``answer`` is the message that the network has been told of."""
         if (form := self._find_form(answer)) != expected:
             raise RunFailed(
                 f"node {self._node} answers a ping with {form.describe()}, but the network expects "
-                f"{expected.describe()}; an answer must be like its ping, unless you declare it with an "
-                "example: node.answer_pings(make, like=make())"
+                f"{expected.describe()}; every answer must be like the example that you declare with "
+                "node.answer_pings(make, like=make()), or like its ping if there is no example"
             )
 
     def _wait_for_payload(self, sender: int, sequence: int) -> Message | None:

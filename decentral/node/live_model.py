@@ -220,6 +220,10 @@ class LiveModel:
             self.choice.undo_round()
             self.clear_cache()
 
+    def forget_messages(self) -> None:
+        """Discard the cached messages, so that the next ones have the current time."""
+        self._messages.clear()
+
     def clear_cache(self) -> None:
         """Discard the cached fragments and messages, because the model has changed."""
         self._snapshot = None

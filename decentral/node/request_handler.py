@@ -157,8 +157,13 @@ class RequestHandler:
         """Return the algorithm's answer to a ping, with the model from before the current training."""
         if self.make_ping_answer is None:
             raise RunFailed(f"node {self._node.id} received a ping; call node.answer_pings before the loop")
-        with self._model.hide_training():
+        if not self._communicator.answers_read_model:
             return self.make_ping_answer()
+        self._model.forget_messages()
+        with self._model.hide_training():
+            answer = self.make_ping_answer()
+        self._model.forget_messages()
+        return answer
 
     def _make_answer(self, requester: int, request: Message | None) -> Message:
         if request is None:

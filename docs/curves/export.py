@@ -51,7 +51,7 @@ def build_curves(run: Run) -> pd.DataFrame:
 
 def describe_time_use(run: Run, job: Job) -> dict[str, float]:
     """Return how long the nodes of the finished ``job`` waited, and how old their messages were."""
-    waiting = divide_time(run)["waiting"].xs(job.arm)
+    waiting = divide_time(run).drop(columns=["training", "offline"]).sum(axis=1).xs(job.arm)
     values = {f"waiting_{'slow' if is_slow else 'fast'}": value for is_slow, value in waiting.items()}
     staleness = summarize_staleness(run).set_index("arm").to_dict("index")[job.arm]
     values |= {"staleness": staleness["mean"], "rounds_without_messages": staleness["idle"]}

@@ -40,7 +40,7 @@ class OnePull:
             if node.id == 0:
                 ping = node.control_message(t, np.zeros(self.ping_bytes, np.int8))
                 node.outqueue.put([(1, ping)], role=Role.PING)
-                node.listen()
+                node.record(created_ns=[answer.time_ns for answer in node.listen()])
             node.train(1)
 
 
@@ -123,6 +123,7 @@ def test_an_answer_travels_and_counts_with_its_own_size(tmp_path):
         [1, 64, 0.011, pytest.approx(0.011 + 0.064 + 0.010)],
     ]
     assert result.column("round", "wait_s")[0] == [0.085]
+    assert result.column("round", "created_ns")[0] == [[11_000_000]]
     assert [(end["made_bytes"], end["total_bytes"]) for end in read_end_events(tmp_path)] == [
         (1, 1),
         (64, 64),

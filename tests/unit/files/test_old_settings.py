@@ -77,9 +77,15 @@ OWN = {"algorithm": component("my:Own")}
         ({"data": component("digits", model="my:make")}, "inputs evaluation_batch"),
         ({"data": component("my:TASK"), "evaluate": {"batch": 64}}, "inputs"),
         (READ_AS_TODAY | {"train": {"compile": True}}, "rounding"),
-        (READ_AS_TODAY | OWN, "models predictions statistics custom_code"),
-        (READ_AS_TODAY | OWN | {"run": {"legacy_models": False}}, "predictions statistics custom_code"),
-        (READ_AS_TODAY | OWN | {"run": NEWEST, "train": {"compile": True}}, "statistics custom_code"),
+        (READ_AS_TODAY | OWN, "models predictions statistics custom_code pulls coordinators"),
+        (
+            READ_AS_TODAY | OWN | {"run": {"legacy_models": False}},
+            "predictions statistics custom_code pulls coordinators",
+        ),
+        (
+            READ_AS_TODAY | OWN | {"run": NEWEST, "train": {"compile": True}},
+            "statistics custom_code pulls coordinators",
+        ),
         (READ_AS_TODAY | {"run": NEWEST | {"rules": "0.4.0"}, "train": {"compile": True}}, "rounding"),
         (READ_AS_TODAY | {"network": component("star", contention="both", concurrency=1)}, "receipts"),
         (READ_AS_TODAY | {"network": component("star", contention="both", concurrency="all")}, ""),

@@ -91,7 +91,7 @@ def test_the_guide_shows_the_files_as_they_are() -> None:
 
 def test_the_guide_links_to_the_readme_which_lists_every_example() -> None:
     readme = (ROOT / "examples" / "README.md").read_text(encoding="utf-8")
-    assert len(NAMES) == 16
+    assert len(NAMES) == 17
     assert "](../../examples/README.md)" in GUIDE
     for name in NAMES:
         assert f"]({name}/{name}.py)" in readme
