@@ -123,7 +123,7 @@ def test_an_answer_travels_and_counts_with_its_own_size(tmp_path):
         [1, 64, 0.011, pytest.approx(0.011 + 0.064 + 0.010)],
     ]
     assert result.column("round", "wait_s")[0] == [0.085]
-    assert result.column("round", "created_ns")[0] == [[11_000_000]]
+    assert [event["created_ns"] for event in result.nodes[0] if event["event"] == "round"] == [[11_000_000]]
     assert [(end["made_bytes"], end["total_bytes"]) for end in read_end_events(tmp_path)] == [
         (1, 1),
         (64, 64),
