@@ -449,6 +449,11 @@ class Communicator(Stateful):
         return True
 
     @property
+    def has_just_enqueued(self) -> bool:
+        """Whether the node has enqueued messages at its current time."""
+        return self._last_put_ns >= self._now_ns
+
+    @property
     def stopped(self) -> bool:
         """Whether the node must end its rounds, because the target is met or the server has finished."""
         return self.target_reached_ns is not None

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from decentral import INFINITE_NS
 from decentral.files.wait_fields import WaitCause
-from decentral.messages import Message
+from decentral.messages import ANY_TAG, Message
 from decentral.node.core import NodeCore
 from decentral.node.evaluator import Evaluator
 from decentral.node.request_handler import RequestHandler
@@ -210,6 +210,9 @@ class RoundClock:
         if self._communicator.stopped:
             raise TimeIsUp
         start_ns = self._now()
+        is_listening = tag == ANY_TAG and count == 1
+        goes_on = is_listening and not self._communicator.has_just_enqueued
+        since_ns = self.waits.continue_wait(start_ns) if goes_on else start_ns
         with self._evaluator.hide_averagings() if self._requests.rule is not None else nullcontext():
             arrived = self._communicator.wait(
                 tag=tag,
@@ -223,8 +226,8 @@ class RoundClock:
         end_ns = self._now()
         self.wait_ns += end_ns - start_ns
         if self._communicator.was_complete:
-            self.waits.add_ended_by_message(start_ns, end_ns, arrived, tag)
+            self.waits.add_ended_by_message(since_ns, end_ns, arrived, tag)
         elif self._communicator.interrupted and on_timeout != "pause":
-            self.waits.add("other", start_ns, end_ns)
+            self.waits.add("other", since_ns, end_ns)
         else:
-            self.waits.add(on_timeout, start_ns, end_ns)
+            self.waits.add(on_timeout, since_ns, end_ns)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from decentral import NS_PER_S
 from decentral.files.event_log import Value
@@ -14,8 +14,20 @@ if TYPE_CHECKING:
     from decentral.network.timeline import ComputeSchedule
 
 
+class _Interruption(NamedTuple):
+    """A wait that a control message has ended, with the periods that lay before it."""
+
+    start_ns: int
+    end_ns: int
+    earlier_count: int
+    last_earlier: list[WaitPeriod]
+
+
 class WaitCauses:
     """Collects the periods in which one node waits. While the node is offline, that is the only cause.
+
+    A control message, such as a ping, ends ``Node.listen`` even if the node waits for something else. If the
+    node then listens again without sending or training, both calls are one wait.
 
     Args:
         pace: Says when the node is offline. None if it is always online.
@@ -26,6 +38,16 @@ class WaitCauses:
         self._pace = pace
         self._is_known = is_known
         self._periods: list[WaitPeriod] = []
+        self._interruption: _Interruption | None = None
+
+    def continue_wait(self, at_ns: int) -> int:
+        """Take back a wait that a control message has ended at ``at_ns``, and return when the wait began."""
+        interruption, self._interruption = self._interruption, None
+        if interruption is None or interruption.end_ns != at_ns:
+            return at_ns
+        kept_count = interruption.earlier_count - len(interruption.last_earlier)
+        self._periods[kept_count:] = interruption.last_earlier
+        return interruption.start_ns
 
     def add_ended_by_message(self, start_ns: int, end_ns: int, arrived: Sequence[Message], tag: int) -> None:
         """Record a wait for messages with ``tag``, which the last of them in ``arrived`` has ended."""
@@ -35,6 +57,8 @@ class WaitCauses:
         if message is None or message.delays is None:
             self.add("other", start_ns, end_ns)
             return
+        if tag == ANY_TAG and all(each.is_control for each in arrived):
+            self._interruption = _Interruption(start_ns, end_ns, len(self._periods), self._periods[-1:])
         sender, queue_ns, network_ns, arrived_ns = message.delays
         started_ns = arrived_ns - network_ns
         stages: dict[WaitCause, int] = {
@@ -107,6 +131,7 @@ class WaitCauses:
     def clear(self) -> None:
         """Forget the waits that have been logged."""
         self._periods = []
+        self._interruption = None
 
 
 def _has_tag(message: Message, tag: int) -> bool:

@@ -25,7 +25,10 @@ BYTE_PER_MS = {"fast_mbps": 0.008, "latency_ms": 5.0, "tcp": False}
 
 @dataclass(frozen=True, kw_only=True)
 class AllCauses:
-    """Node 1 trains for 1 s, and sends 200 bytes to node 2 before it sends 100 bytes to node 0."""
+    """Node 1 trains for 1 s, and sends 200 bytes to node 2 before it sends 100 bytes to node 0.
+
+    Meanwhile, a control message of node 2 interrupts the wait of node 0.
+    """
 
     synchronous: ClassVar[bool] = False
 
@@ -34,7 +37,12 @@ class AllCauses:
             if node.id == 0:
                 node.wait(0.1)
                 node.listen(until_ns=300_000_000)
-                node.listen()
+                while not any(message.sender == 1 for message in node.listen()):
+                    continue
+            elif node.id == 2:
+                node.wait(0.8)
+                node.outqueue.put([(0, node.control_message(t, np.zeros(1, np.int8)))])
+                node.train(2)
             else:
                 node.train(2)
             if node.id == 1:
