@@ -53,10 +53,14 @@ def describe_network_assumptions(run: Run) -> str:
         network = f"In the emulated network, {descriptions.pop()}."
     if (durations := find_durations(run, arms)) is None:
         return network
-    return (
-        f"{network} A round's training takes {_format_durations(*durations.training_s)}, and sending one "
-        f"whole model takes {_format_durations(*durations.transfer_s)}."
-    )
+    training = f"A round's training takes {_format_durations(*durations.training_s)}"
+    headers = [header for (arm, _), header in run.network.headers.items() if arm in arms]
+    if not all("model_transfer_s" in header for header in headers):  # The logs up to version 0.7.0.
+        transfer = _format_durations(*durations.transfer_s)
+        return f"{network} {training}, and the bytes of one model take {transfer} at a link's bandwidth."
+    times_s = [time_s for header in headers for time_s in header["model_transfer_s"]] or [0.0]
+    transfer = _format_durations(min(times_s), max(times_s))
+    return f"{network} {training}, and sending one whole model takes {transfer}."
 
 
 def find_durations(run: Run, arms: Container[str]) -> Durations | None:

@@ -77,8 +77,8 @@ def test_an_arm_gets_packets_if_it_has_a_bandwidth_or_packet_loss(text, expected
 @pytest.mark.parametrize(
     ("overrides", "expected"),
     [
-        ((), (50, "both", "all", 4 * 2**20)),
-        (("network.tcp=true",), (50, "both", "all", 4 * 2**20)),
+        ((), (50, "both", "all", 3 * 2**20)),
+        (("network.tcp=true",), (50, "both", "all", 3 * 2**20)),
         (("network.tcp=false",), (None, "uplink", 1, None)),
     ],
 )

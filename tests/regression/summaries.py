@@ -30,7 +30,7 @@ WALL_CLOCK = {"wall_s", "cpu_s", "start_unix_s", "run", "host", "pid", "core", "
 _WAITS = {"wait_periods", *WAIT_FIELDS.values()}
 _AGES = {"ages_from", "ages_control", "ages_messages", "ages_queue_s", "ages_network_s", "ages_buffer_s"}
 _USAGE = {"mean_upload_bps", "mean_download_bps", "unfinished_upload_bits", "unfinished_download_bits"}
-_IGNORED = {*WALL_CLOCK, "model_bytes", *_AGES, *_USAGE, *_WAITS}
+_IGNORED = {*WALL_CLOCK, "model_bytes", "model_transfer_s", *_AGES, *_USAGE, *_WAITS}
 """The logs of earlier releases lack these fields, and their results must stay comparable."""
 _FROM_TRAINING = {"train_loss", "model_sha256"}
 _CONTINUOUS_METRICS = {"test_loss", "trained_loss", "consensus", "consensus_squared"}

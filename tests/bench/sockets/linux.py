@@ -77,9 +77,8 @@ class LinuxNetwork:
         check(libc.unshare(CLONE_NEWNET))
         device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
         fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", b"wire", IFF_TUN_WITHOUT_HEADER))
-        run_batch(
-            "ip", f"addr add {SUBNET}{node + 1}/24 dev wire", "link set wire gso_max_segs 1 txqlen 5000 up"
-        )
+        link = f"link set wire gso_max_segs {self.scenario.gso_segments} txqlen 5000 up"
+        run_batch("ip", f"addr add {SUBNET}{node + 1}/24 dev wire", link)
         mbps = self.scenario.uplinks_mbps[node]
         if self.scenario.uplink_queue == "host":
             burst = self.scenario.burst_bytes

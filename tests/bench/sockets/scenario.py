@@ -34,6 +34,7 @@ class Scenario:
         host_queue_bytes: the length of the queue in the sending host, if ``queue_ms`` is too short for it.
         burst_bytes: how much an idle host may send faster than its bandwidth.
         congestion_control: the name of Linux's algorithm.
+        gso_segments: how many packets the kernel may handle as one buffer (segmentation offload).
         parallel: whether a node sends to all receivers at once, or one message at a time.
         round_s: the training time of a round.
         rounds, asynchronous_rounds: the length of a run.
@@ -48,6 +49,7 @@ class Scenario:
     host_queue_bytes: int = 0
     burst_bytes: int = 14100
     congestion_control: str = "cubic"
+    gso_segments: int = 1
     parallel: bool = False
     model_bytes: int = 360_000
     fragments: int = 10
