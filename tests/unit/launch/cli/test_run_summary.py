@@ -48,7 +48,7 @@ def test_the_result_states_the_assumptions_of_the_network(tmp_path, arms, expect
     lines = run_cli(tmp_path, SLOW_OVER_TCP + "".join(tables))
     (line,) = [line for line in lines if expected in line]
     # The model has 6,186 parameters of 32 bits, and a link carries 60 Mbit/s. The latency is 100 ms.
-    assert line.endswith(f"A round's training takes 10 ms, and sending one whole model takes 103 ms.")
+    assert line.endswith("A round's training takes 10 ms, and sending one whole model takes 103 ms.")
 
 
 @pytest.mark.slow
