@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, ClassVar
 
@@ -42,7 +42,7 @@ class ChangingLinks(Links):
         # The current state of the network.
         self._now = timeline.conditions(0)
         super().__init__(timeline.network, traced_ns)
-        self._pops, self._keeps_order = False, True
+        self._keeps_order = True
         # The number of times in changes_ns that have passed.
         self._changes = 0
         # The (sender, sequence) of interrupted messages that were already reported in `started`.
@@ -119,18 +119,10 @@ class ChangingLinks(Links):
         sender, item, queue = flow.sender, flow.item, self._queues[flow.sender]
         if is_told and not flow.lost:
             self._told.add((sender, item.sequence))
-        is_superseded = (
-            rule == "newest"
-            and item.tag >= 0
-            and any(
-                (each.destination, each.fragment) == (item.destination, item.fragment) and each.tag >= 0
-                for each in queue
-            )
-        )
-        if is_superseded:
+        if rule == "newest" and queue.has_rival(item):
             self._count_dropped(sender, (item,), "dropped_superseded")
         else:
-            queue.appendleft(item)
+            queue.put_back(item)
 
     def _mark_committed(self, sender: int, sequence: int) -> None:
         if (sender, sequence) in self._told:  # the receiver already has the payload
@@ -257,7 +249,7 @@ class ChangingPacketLinks(ChangingLinks):
         else:
             super()._count_sent(sender, item)
 
-    def _count_dropped(self, sender: int, items: Collection[MessageInfo], fate: Fate) -> None:
+    def _count_dropped(self, sender: int, items: Iterable[MessageInfo], fate: Fate) -> None:
         for item in items:
             if (sender, item.sequence) in self._counted:
                 self._counted.remove((sender, item.sequence))
