@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 import numpy as np
 
 from decentral import FloatArray
 
-Allocator: TypeAlias = Callable[[int], FloatArray]
-"""A function that returns an uninitialized float32 vector of the given size."""
+Allocator: TypeAlias = Callable[[Sequence[int]], list[FloatArray]]
+"""A function that returns uninitialized float32 vectors of the given sizes."""
 
 CACHED_SIZE = 1 << 18
 """Vectors of up to this many values fit into the cache, and ``malloc`` reuses their memory."""
@@ -43,6 +43,11 @@ def allocate_vector(size: int) -> FloatArray:
     vector = np.frombuffer(memory.data, np.float32)
     weakref.finalize(vector, pool.append, memory)
     return vector
+
+
+def allocate_vectors(sizes: Sequence[int]) -> list[FloatArray]:
+    """Return a vector from ``allocate_vector`` for each of the ``sizes``."""
+    return [allocate_vector(size) for size in sizes]
 
 
 def copy_vector(x: FloatArray) -> FloatArray:

@@ -66,7 +66,9 @@ class Fragments:
         self._order = None if self.keeps_order else order
         self._inverse_order: IntArray | None = None
         self._slices = tuple(slice(a, b) for a, b in pairwise(bounds))
-        self._gather_steps = _interleave(bounds)
+        self.sizes = tuple(b - a for a, b in pairwise(bounds))
+        """The number of parameters in each fragment."""
+        self._pieces = _count_pieces(bounds)
         digest = hashlib.blake2b(digest_size=8, person=b"fragments")
         digest.update(np.asarray(bounds, dtype="<i8").tobytes())
         digest.update(np.ascontiguousarray(order, dtype="<i8").data)
@@ -126,10 +128,23 @@ class Fragments:
             return x.copy() if self._order is None else x.take(self._order)
         if self._order is None:
             out[:] = x
+        elif self._pieces == 1:
+            _take(x, self._order, out)
         else:
-            for step in self._gather_steps:
-                _take(x, self._order[step], out[step])
+            self.gather_separately(x, [out[where] for where in self._slices])
         return out
+
+    def gather_separately(self, x: FloatArray, out: Sequence[FloatArray]) -> None:
+        """Copy each fragment k of the model ``x`` to the vector ``out[k]``."""
+        if self._order is None:
+            for where, vector in zip(self._slices, out, strict=True):
+                vector[:] = x[where]
+            return
+        for piece in range(self._pieces):
+            for where, vector in zip(self._slices, out, strict=True):
+                start = len(vector) * piece // self._pieces
+                stop = len(vector) * (piece + 1) // self._pieces
+                _take(x, self._order[where.start + start : where.start + stop], vector[start:stop])
 
     def scatter(self, ordered: FloatArray, x: FloatArray) -> None:
         """Copy the parameters from ``ordered`` into ``x``, and restore their original order.
@@ -151,21 +166,14 @@ def _take(x: FloatArray, indices: IntArray, out: FloatArray) -> None:
     x.take(indices, out=out, mode="wrap")
 
 
-def _interleave(bounds: Sequence[int]) -> list[slice]:
-    """Cut the fragments into pieces, and return the first piece of each fragment, then the second, and so on.
+def _count_pieces(bounds: Sequence[int]) -> int:
+    """Return in how many pieces each fragment should be gathered.
 
     A shuffled fragment has parameters from all over the model. Pieces with the same number come from about
-    the same part of the model, so gathering them in this order reads the model from memory only once.
+    the same part of the model, so gathering them together reads the model from memory only once.
     """
     d = bounds[-1]
-    count = min(2 * d // CACHED_SIZE, d // (len(bounds) * _MIN_PIECE_SIZE))
-    if count <= 1:
-        return [slice(None)]
-    return [
-        slice(start + (stop - start) * piece // count, start + (stop - start) * (piece + 1) // count)
-        for piece in range(count)
-        for start, stop in pairwise(bounds)
-    ]
+    return max(1, min(2 * d // CACHED_SIZE, d // (len(bounds) * _MIN_PIECE_SIZE)))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -34,9 +34,10 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import takewhile
 from math import inf
 from operator import attrgetter, index
-from typing import ClassVar, Protocol, TypeAlias, TypeVar
+from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
 
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import RunFailed
@@ -182,49 +183,78 @@ class SendBuffer(Stateful):
     can therefore delete all earlier ones.
     """
 
+    NOT_SAVED: ClassVar[str] = "_last _previous _flushed_before"
+    NO_LONGER_SAVED: ClassVar[str] = "_order"
+
     def __init__(self) -> None:
         self._entries: dict[int, Outgoing] = {}
-        self._order: defaultdict[tuple[int, int, Kind], deque[int]] = defaultdict(deque)
+        # The messages with the same destination, fragment and kind form a chain, which starts at the newest.
+        self._last: dict[tuple[int, int, Kind], int] = {}
+        self._previous: dict[int, int] = {}
+        self._flushed_before = 0
 
     def __contains__(self, sequence: object) -> bool:
         """Return whether the buffer still holds the payload of the message number ``sequence``."""
         return sequence in self._entries
 
+    def restore(self, state: Mapping[str, Any]) -> None:
+        super().restore(state)
+        self._refill([*self._entries.items()])
+
     def put(self, sequence: int, entry: Outgoing) -> None:
-        """Store the payload of the message ``sequence`` until its transfer starts."""
+        """Store the message number ``sequence`` until its transfer starts.
+
+        The message itself needs no number yet, so the entries for all its receivers can share it.
+        """
         self._entries[sequence] = entry
-        self._order[_ordering_key(entry)].append(sequence)
+        key = _ordering_key(entry)
+        if key in self._last:
+            self._previous[sequence] = self._last[key]
+        self._last[key] = sequence
 
     def take(self, sequence: int) -> Outgoing | None:
-        """Remove and return the message number ``sequence``, or return None if it is not in the buffer.
+        """Remove the message number ``sequence`` and return it with that number, or None if it is not here.
 
         Earlier messages with the same destination, fragment and kind are deleted, because they will never be
         sent.
         """
         entry = self._entries.pop(sequence, None)
-        if entry is not None:
-            order = self._order[_ordering_key(entry)]
-            while (earlier := order.popleft()) != sequence:
-                self._entries.pop(earlier)
-            if not order:  # Empty groups would pile up, one for each node and fragment.
-                del self._order[_ordering_key(entry)]
-        return entry
+        if entry is None:
+            return None
+        key = _ordering_key(entry)
+        if self._last[key] == sequence:
+            del self._last[key]
+        earlier = sequence
+        while earlier in self._previous:
+            earlier = self._previous.pop(earlier)
+            self._entries.pop(earlier, None)
+        destination, message = entry
+        return destination, message.numbered(sequence)
 
     def drop_flushed(self, before: int) -> None:
         """Delete the messages with a sequence number below ``before``, because the send queue was flushed.
 
         Requests to other nodes are kept, because a flush does not drop them.
         """
-        if next(iter(self._entries), before) >= before:
+        if before <= self._flushed_before:
             return
-        self._entries = {
-            sequence: entry
-            for sequence, entry in self._entries.items()
-            if sequence >= before or entry[1].kind in REQUEST_KINDS
-        }
-        self._order.clear()
-        for sequence, entry in self._entries.items():
-            self._order[_ordering_key(entry)].append(sequence)
+        self._flushed_before = before
+        if next(iter(self._entries), before) < before:
+            self._refill(
+                [
+                    (sequence, entry)
+                    for sequence, entry in self._entries.items()
+                    if sequence >= before or entry[1].kind in REQUEST_KINDS
+                ]
+            )
+
+    def _refill(self, entries: Sequence[tuple[int, Outgoing]]) -> None:
+        """Keep only these (sequence, entry) pairs."""
+        self._entries.clear()
+        self._last.clear()
+        self._previous.clear()
+        for sequence, entry in entries:
+            self.put(sequence, entry)
 
 
 def _ordering_key(entry: Outgoing) -> tuple[int, int, Kind]:
@@ -269,13 +299,12 @@ class ReceiveBuffer(Stateful):
         Their messages will never arrive. A link failure interrupted their transfers, and newer messages
         replaced them in the send queue.
         """
-        held = self._held.get(arrived.sender, {})
+        held = self._held.get(arrived.sender)
+        if held is None:
+            return
         key = arrived.fragment, arrived.kind
-        overtaken = [
-            sequence
-            for sequence, message in held.items()
-            if 0 <= sequence < arrived.sequence and (message.fragment, message.kind) == key
-        ]
+        older = takewhile(lambda sequence: sequence < arrived.sequence, held)
+        overtaken = [each for each in older if each >= 0 and (held[each].fragment, held[each].kind) == key]
         for sequence in overtaken:
             self.take(arrived.sender, sequence)
 
@@ -607,8 +636,8 @@ class Communicator(Stateful):
         if self._pushes_at_once:
             self._push(numbered)
         else:
-            for entry in numbered:
-                self._send_buffer.put(entry[1].sequence, entry)
+            for item, (_, message) in zip(items, outgoing, strict=True):
+                self._send_buffer.put(item.sequence, (item.destination, message))
 
     def request(self, destination: int, message: Message) -> int:
         """Enqueue ``message`` as a request that ``destination`` must answer.

@@ -9,7 +9,14 @@ from typing import TypeAlias
 import numpy as np
 
 from decentral import FloatArray
-from decentral.buffers import Allocator, allocate_vector, copy_vector, get_pool, have_equal_bits
+from decentral.buffers import (
+    Allocator,
+    allocate_vector,
+    allocate_vectors,
+    copy_vector,
+    get_pool,
+    have_equal_bits,
+)
 from decentral.fragments import (
     FragmentMap,
     Fragments,
@@ -21,6 +28,7 @@ from decentral.fragments import (
 from decentral.messages import Message
 from decentral.mixing import Mixer, is_built_in, is_elementwise, mix_in_blocks
 from decentral.node.model_choice import ChoiceRules, ModelChoice
+from decentral.node.ordered_copies import JoinedCopy, SeparateCopies
 from decentral.node.running_statistics import RunningStatistics
 from decentral.training.interfaces import Learner, Shapes
 
@@ -45,6 +53,7 @@ class LiveModel:
         statistics: The names and shapes of the running statistics among these entries.
         allocate: Provides the memory for the payloads of messages.
         copies_messages: Whether the algorithm may write to messages, so that it must get copies.
+        separates_fragments: Whether each fragment gets its own memory, because it may outlive the others.
         rules: The settings that affect which version of the model is evaluated.
 
     Attributes:
@@ -60,14 +69,16 @@ class LiveModel:
         learner: Learner,
         d: int,
         statistics: Shapes = (),
-        allocate: Allocator = allocate_vector,
+        allocate: Allocator = allocate_vectors,
         *,
         copies_messages: bool = False,
+        separates_fragments: bool = False,
         rules: ChoiceRules = ChoiceRules(),  # noqa: B008 - a tuple is immutable
     ) -> None:
         self.copies_messages = copies_messages
         self._allocate = allocate
-        self._pool = get_pool(d)  # This reference keeps the memory of old copies for reuse.
+        self._separates_fragments = separates_fragments
+        self._pools = [get_pool(d)]  # These references keep the memory of old copies for reuse.
         self.statistics = RunningStatistics(statistics)
         self.whole: FloatArray = learner.x
         self.x: FloatArray = learner.x[:d]
@@ -78,8 +89,7 @@ class LiveModel:
         self._live: FloatArray | None = None  # During training, the copy on which requests act.
         self._start: FloatArray | None = None  # The model before training, saved at the first request.
         self._personal_before: FloatArray | None = None  # The other entries of whole before training.
-        # The cached model in fragment order, with its map.
-        self._snapshot: tuple[FragmentMap, FloatArray] | None = None
+        self._ordered: JoinedCopy | SeparateCopies | None = None  # The cached model in fragment order.
         self._messages: dict[int, Message] = {}  # The cached messages, by fragment.
 
     @property
@@ -160,15 +170,15 @@ class LiveModel:
         before = self.statistics.copy(self.x)
         parts = fragments.parts(received)
         if model_order and not is_built_in(mix):
-            self.x[:] = _call_mixer(mix, self.x, locate_parts(fragments, received))
+            self.x[:] = _call_mixer(mix, copy_vector(self.x), locate_parts(fragments, received))
         elif not is_elementwise(mix, parts):
-            fragments.scatter(_call_mixer(mix, self.in_fragment_order(fragments), parts), self.x)
+            fragments.scatter(_call_mixer(mix, self._copy_in_fragment_order(fragments), parts), self.x)
         elif fragments.keeps_order and not any(np.may_share_memory(part.values, self.x) for part in parts):
             mix_in_blocks(mix, self.x, parts, out=self.x)
         else:
             self.choice.averaged = None  # Its memory can hold the result.
             mixed = allocate_vector(len(self.x))
-            mix_in_blocks(mix, self.in_fragment_order(fragments), parts, out=mixed)
+            mix_in_blocks(mix, self._get_ordered(fragments).join(mixed), parts, out=mixed)
             fragments.scatter(mixed, self.x)
         self.statistics.repair_variances(self.x, before)
 
@@ -226,21 +236,26 @@ class LiveModel:
 
     def clear_cache(self) -> None:
         """Discard the cached fragments and messages, because the model has changed."""
-        self._snapshot = None
+        self._ordered = None
         self._messages.clear()
 
-    def in_fragment_order(self, fragments: FragmentMap) -> FloatArray:
-        """Return a read-only copy of the model, reordered so that each fragment is a contiguous slice.
+    def _get_ordered(self, fragments: FragmentMap) -> JoinedCopy | SeparateCopies:
+        """Return the model in fragment order. The copy is cached until the model changes."""
+        if self._ordered is not None and self._ordered.fragments is fragments:
+            return self._ordered
+        self.clear_cache()
+        if self._separates_fragments and isinstance(fragments, Fragments) and len(fragments) > 1:
+            self._pools = [get_pool(size) for size in {len(self.x), *fragments.sizes}]
+            self._ordered = SeparateCopies(self.x, fragments, self._allocate)
+        else:
+            self._ordered = JoinedCopy(self.x, fragments, self._allocate)
+        return self._ordered
 
-        The copy is cached until the model changes.
-        """
-        if self._snapshot is None or self._snapshot[0] is not fragments:
-            self.clear_cache()
-            gathered = fragments.gather(self.x, out=self._allocate(len(self.x)))
-            # Messages are slices of this array, and all their receivers share them.
-            gathered.flags.writeable = False
-            self._snapshot = (fragments, gathered)
-        return self._snapshot[1]
+    def _copy_in_fragment_order(self, fragments: FragmentMap) -> FloatArray:
+        """Return a writable copy of the model in fragment order."""
+        copy = allocate_vector(len(self.x))
+        copy[:] = self._get_ordered(fragments).join(copy)
+        return copy
 
     def message(self, t: int, k: int, fragments: Fragments, *, age: int, now_ns: int) -> Message:
         """Return a message for round ``t`` with fragment ``k`` of the current model.
@@ -248,16 +263,12 @@ class LiveModel:
         Calls with the same ``t``, ``k``, ``fragments`` and ``age`` return the same object until the model
         changes.
         """
-        ordered = self.in_fragment_order(fragments)
+        ordered = self._get_ordered(fragments)
         cached = self._messages.get(k)
-        if (
-            cached
-            and self.copies_messages
-            and not have_equal_bits(cached.values, ordered[fragments.slice(k)])
-        ):
+        if cached and self.copies_messages and not have_equal_bits(cached.values, ordered.get_fragment(k)):
             cached = None  # torch.from_numpy can write even to a read-only array.
         if cached is None or cached.round != t or cached.age != age:
-            values = ordered[fragments.slice(k)]
+            values = ordered.get_fragment(k)
             cached = Message(self._node, t, k, values, fragments.map_hash, now_ns, age=age)
             if self.copies_messages:
                 cached = cached.copied(writable=False)
@@ -266,11 +277,11 @@ class LiveModel:
 
 
 def _call_mixer(mix: Mixer, x: FloatArray, parts: Sequence[Part]) -> FloatArray:
-    """Return the result of ``mix`` for a copy of ``x``. Only a custom mixer may get values of any size."""
+    """Return the result of ``mix``, which may change ``x``. Only a custom mixer gets values of any size."""
     if is_built_in(mix):
         check_sizes(parts)
     try:
-        return mix(copy_vector(x), parts)
+        return mix(x, parts)
     except ValueError as error:
         if "broadcast" in str(error):
             check_sizes(parts)

@@ -162,6 +162,7 @@ class NodeParts:
             layout.statistics,
             sending.allocate,
             copies_messages=sending.copies_messages,
+            separates_fragments=not synchronous and not sending.copies_messages,
             rules=rules,
         )
         outqueue = OutQueue(

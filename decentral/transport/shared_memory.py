@@ -6,7 +6,7 @@ import mmap
 import struct
 import weakref
 from collections import defaultdict
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -120,12 +120,15 @@ class PayloadMemory:
 
     # Sending
 
-    def allocate(self, sender: int, size: int) -> FloatArray:
-        """Return an uninitialized float32 vector whose slices ``sender`` can stage without a copy.
+    def allocate(self, sender: int, sizes: Sequence[int]) -> list[FloatArray]:
+        """Return uninitialized float32 vectors that ``sender`` can stage without a copy, also in slices.
 
-        If the shared memory is full, the vector is in private memory.
+        If the shared memory is full, a vector is in private memory.
         """
         self._free_blocks(sender)
+        return [self._allocate_vector(sender, size) for size in sizes]
+
+    def _allocate_vector(self, sender: int, size: int) -> FloatArray:
         start = self._reserve(sender, 4 * size)
         if start is None:
             return allocate_vector(size)
@@ -190,7 +193,7 @@ class PayloadMemory:
         offset = _entry_offset(sender, sequence)
         if values.ndim != 1 or offset in self._used_entries:
             return False
-        block = self._find_block(values.base)
+        block = self._find_block(values.base) or self._find_block(values)
         if block is not None and not block.is_copy and values.flags.c_contiguous:
             start = values.ctypes.data - self._address
         elif block := self._find_block(values) or self._copy_in(sender, values):

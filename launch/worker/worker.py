@@ -25,7 +25,7 @@ from typing import NoReturn
 
 import msgpack
 
-from decentral.buffers import allocate_vector
+from decentral.buffers import allocate_vectors
 from decentral.checkpoint.replay_log import Checkpointable, ReplayLog
 from decentral.errors import Interrupted, PreflightError, RunFailed
 from decentral.files.event_log import FileRecorder, refusal_fields
@@ -158,7 +158,7 @@ class WorkerProcess:
         if workload.world.has_checkpoints:
             replay_log = ReplayLog(self.number, client)
             save = self._create_saver(log_path, client=client, memory=replay_log)
-        allocate = allocate_vector if self.memory is None else partial(self.memory.allocate, self.number)
+        allocate = allocate_vectors if self.memory is None else partial(self.memory.allocate, self.number)
         participant = build_participant(
             workload, self.number, replay_log or client, recorder=recorder, listener=agent, allocate=allocate
         )

@@ -74,7 +74,7 @@ def test_send_buffer_keeps_what_can_still_be_sent():
     buffer = SendBuffer()
     for sequence, entry in enumerate(entries):
         buffer.put(sequence, entry)
-    assert buffer.take(4) is entries[4]
+    assert buffer.take(4) == (1, entries[4][1]._replace(sequence=4))
     assert [sequence for sequence in range(5) if sequence in buffer] == [1, 2, 3]
     buffer.drop_flushed(before=2)
     assert [sequence for sequence in range(5) if sequence in buffer] == [2, 3]

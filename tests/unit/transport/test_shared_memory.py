@@ -128,7 +128,7 @@ def test_payloads_stay_intact_under_random_operations() -> None:
 
 def _stage_fragment(memory, number, receivers):
     """Send the second half of a new model whose values are ``number``, and return the model's address."""
-    model = memory.allocate(0, D)
+    (model,) = memory.allocate(0, [D])
     model[:] = number
     model.flags.writeable = False
     for offset, receiver in enumerate(receivers):
@@ -156,7 +156,7 @@ def test_model_that_the_sender_keeps_is_not_overwritten() -> None:
     memory = PayloadMemory(2, 4 * D)
     kept = []
     for number in range(2 * MODELS_PER_NODE):
-        kept.append(memory.allocate(0, D)[:1])
+        kept.append(memory.allocate(0, [D])[0][:1])
         kept[-1][:] = number
     assert np.concatenate(kept).tolist() == list(range(2 * MODELS_PER_NODE))
 
