@@ -125,6 +125,21 @@ def format_key_location(location: str, key: str) -> str:
     return f"{location}, column {key}" if ", line " in location else f"{location}.{key}"
 
 
+class TraceGaps(NamedTuple):
+    """The times and nodes for which the bandwidth traces of a job have no value.
+
+    Attributes:
+        fills: the periods that give these times a bandwidth, each with the location of its value.
+        problems: a message for each kind of gap that stays open. Only a stored run may have such gaps.
+    """
+
+    fills: Sequence[tuple[str, Period]] = ()
+    problems: Sequence[str] = ()
+
+
+_NO_GAPS = TraceGaps()
+
+
 class Absence(NamedTuple):
     """An interval in which a node is offline.
 
@@ -344,6 +359,7 @@ class Timeline:
             in range.
         radio: the distance-dependent bandwidths between moving nodes, or None if distance does not matter.
         notes: messages for the user about how the input files were interpreted.
+        gaps: the gaps of the bandwidth traces. Their fills apply before all ``periods``.
         server: a server to add to the network, or None. No period selects the server, but a period that
             changes all links of a node also changes its link to the server. Contacts do not limit that link.
 
@@ -351,6 +367,7 @@ class Timeline:
         network: the base network, including the server.
         contacts: the argument ``contacts``.
         notes: the argument ``notes``.
+        gaps: the argument ``gaps``.
         outage_periods: the periods that take links down, each with its location.
         changes_ns: the sorted times after 0 at which the network conditions change.
 
@@ -368,6 +385,7 @@ class Timeline:
         contacts: Contacts | None = None,
         radio: RadioBandwidths | None = None,
         notes: Sequence[str] = (),
+        gaps: TraceGaps = _NO_GAPS,
         server: Server | None = None,
     ) -> None:
         self._arguments = periods, network, regions, stages
@@ -376,11 +394,13 @@ class Timeline:
         self.network = network
         self.contacts = contacts
         self.notes = notes
+        self.gaps = gaps
         self._radio = radio
         self._regions = regions
         problems = (each for location, period in periods for each in self._find_problems(location, period))
         if first_problems := list(islice(problems, _MAX_PROBLEMS)):
             raise ConfigError(first_problems)
+        periods = [*gaps.fills, *periods]
         if server is not None:
             self._stages = [_add_server(stage, server) for stage in self._stages]
             self.network = network = server.connect(network)
@@ -407,7 +427,9 @@ class Timeline:
 
     def with_server(self, server: Server | None) -> Timeline:
         """Return a copy of this timeline whose network has ``server``, if any, as its last member."""
-        return Timeline(*self._arguments, contacts=self.contacts, radio=self._radio, server=server)
+        return Timeline(
+            *self._arguments, contacts=self.contacts, radio=self._radio, gaps=self.gaps, server=server
+        )
 
     def compute_schedule(self, node: int) -> ComputeSchedule | None:
         """Return when ``node`` changes its speed or goes offline, or None if it does neither."""

@@ -166,6 +166,10 @@ def _has_misread_graph(job: JobSpec, run: Path) -> bool:
     return has_bandwidths or graph.is_directed() or bool(graph.graph.get("edge_default"))
 
 
+def _has_filled_gaps(job: JobSpec, run: Path) -> bool:
+    return job.world.timeline is not None and bool(job.world.timeline.gaps.fills)
+
+
 def _has_other_sending(job: JobSpec, run: Path) -> bool:
     network = job.world.network
     name = job.arm.algorithm.name
@@ -236,5 +240,6 @@ _AFFECTS: Mapping[Change, Callable[[JobSpec, Path], bool]] = {
     Change.NETWORK_GRAPHS: _has_misread_graph,
     Change.TCP_FLOWS: lambda job, run: not job.world.centralized,
     Change.COORDINATORS: lambda job, run: job.world.has_coordinator,
+    Change.TRACE_GAPS: _has_filled_gaps,
 }
 """Whether a change affects a job. The state of a job survives the changes that are not listed."""

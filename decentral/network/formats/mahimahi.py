@@ -51,7 +51,7 @@ class PacketTrace:
             f"read a Mahimahi trace of {length_ms / 1e3:g} s with a mean bandwidth of {mean_mbps:.3g} Mbit/s"
         )
         if len(windows) == 1:
-            return PeriodTable([("", Period(rate_mbps=mean_mbps))], [note])
+            return PeriodTable([("", Period(rate_mbps=mean_mbps))], [note], is_trace=True)
         repeated = [
             Period(from_s=(offset + begin) / 1e3, until_s=(offset + end) / 1e3, rate_mbps=mbps)
             for offset in range(0, end_ms, length_ms)
@@ -62,7 +62,7 @@ class PacketTrace:
         note += f", averaged over windows of {window_ms} ms"
         if limit_s is None:
             note += "; after its end the mean bandwidth applies, so set run.time_limit_s to repeat the trace"
-        return PeriodTable([("", period) for period in repeated], [note])
+        return PeriodTable([("", period) for period in repeated], [note], is_trace=True)
 
     def _windows(self, window_ms: int) -> list[tuple[int, int, float]]:
         """Divide the trace into windows of at least ``window_ms``, and return their mean bandwidths.

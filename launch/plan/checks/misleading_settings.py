@@ -41,6 +41,8 @@ def check_misleading_settings(arms: Sequence[Arm], jobs: Sequence[JobSpec]) -> N
     def find_problems(arm: Arm) -> list[str]:
         job = jobs_by_arm[arm.name]
         problems = [*find_bypassed_rule(job), *find_ignored_graph_parts(job, arm)]
+        if job.world.timeline is not None:
+            problems += job.world.timeline.gaps.problems
         if not job.training.untrained:
             problems += cache(partial(_find_reseeding, job), arm.data.name, arm.data.custom_model)
             problems += _find_augmented_attacks(job)
