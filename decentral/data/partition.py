@@ -444,10 +444,16 @@ class File(Seeded):
         with prefix_config_errors("data.partition.path", self.path):
             lists = read_partition(self.path, examples.count, n)
             if problem := find_partition_problem(lists, n, examples.count, shared=self.shared):
-                raise ConfigError(
-                    f"{problem}; correct the file, or set nodes to the number of nodes in the file"
-                )
+                advice = "correct the file"
+                if sum(indices.ndim == 1 and indices.size > 0 for indices in lists) not in {0, n}:
+                    advice += ", or set nodes to the number of nodes in the file"
+                raise ConfigError(f"{problem}; {advice}")
         return [indices.astype(np.int64) for indices in lists]
+
+    def check_labels(self, classes: IntArray, n: int) -> None:
+        """Raise ``DataError`` if the file has labels that contradict the ``classes`` of the samples."""
+        with prefix_config_errors("data.partition.path", self.path):
+            read_partition(self.path, len(classes), n, classes)
 
 
 def find_partition_problem(
@@ -457,13 +463,14 @@ def find_partition_problem(
 
     Unless ``shared`` is true, each sample may be assigned at most once.
     """
+    for node, indices in enumerate(map(np.asarray, lists)):
+        if indices.size and (indices.ndim != 1 or indices.dtype.kind not in "iu"):
+            return f"the sample indices of node {node} are not a flat list of integers"
     if len(lists) != n:
         return f"the partition has {len(lists)} nodes, but the experiment has {n}"
     for node, indices in enumerate(map(np.asarray, lists)):
         if not indices.size:
             return f"the partition gives node {node} no samples"
-        if indices.ndim != 1 or indices.dtype.kind not in "iu":
-            return f"the sample indices of node {node} are not a flat list of integers"
     all_indices = np.sort(np.concatenate(lists))
     if all_indices[0] < 0 or all_indices[-1] >= count:
         return (

@@ -15,13 +15,14 @@ from typing import Any
 
 import numpy as np
 
-from decentral import AnyArray
+from decentral import AnyArray, IntArray
+from decentral.data.partition_labels import check_label_columns
 from decentral.errors import DataError, format_toml_value
 from decentral.files.decompression import decode_input, read_input
 from decentral.files.node_ids import describe_misspelling, sort_ids
 from decentral.files.table_cells import Cells, Row, is_number, split_cells
 from decentral.files.table_reader import Column, Table, find_table, parse_integer
-from decentral.files.text import MAX_FILE_MIB
+from decentral.files.text import MAX_FILE_MIB, describe_syntax_error
 
 _FORMAT_ADVICE = "write a list of sample numbers per node with json.dump or numpy.savez"
 _NODE_NAMES = ("node", "client", "worker", "owner", "party", "partition", "user")
@@ -35,11 +36,11 @@ _COLUMNS = {
 _MAX_TITLE_LINES = 50
 
 
-def read_partition(path: str, count: int, n: int) -> list[AnyArray]:
+def read_partition(path: str, count: int, n: int, classes: IntArray | None = None) -> list[AnyArray]:
     """Read a partition file and return the sample indices of every node.
 
     The experiment has ``n`` nodes and ``count`` training samples. The caller checks the number of lists and
-    the range of the indices.
+    the range of the indices. If you pass the ``classes`` of the samples, a table's labels must fit them.
 
     Raises:
         ConfigError: the file is not a partition. For a table, the message names the line and the column.
@@ -52,12 +53,14 @@ def read_partition(path: str, count: int, n: int) -> list[AnyArray]:
         if content.startswith(b"\x80"):
             raise ValueError("it is a pickle, which could run code")
         text = decode_input(content)
-        if re.match(r"(\s*(#|//|```).*\n)*\s*[\[{]", text):
+        if re.match(r"(\s*(#|//|```).*\n)*\s*([\[{]|(default|Ordered)[dD]ict\()", text):
             text = re.sub(r"^[ \t]*(#|//|```).*", "", text, flags=re.MULTILINE)
             return _from_json(json.loads(text, object_pairs_hook=_reject_duplicate_keys), count, n)
     except (ValueError, TypeError, EOFError, RecursionError, MemoryError, zipfile.BadZipFile) as error:
         cause = str(error).partition("\n")[0] or type(error).__name__
-        if cause.startswith("EOF: reading array"):  # NumPy's wording, here and below
+        if isinstance(error, json.JSONDecodeError):
+            cause = describe_syntax_error(error.doc, error)
+        elif cause.startswith("EOF: reading array"):  # NumPy's wording, here and below
             cause = "it is incomplete"
         elif cause.startswith("setting an array element with a sequence"):
             cause = "the samples of a node must be a flat list of numbers"
@@ -66,7 +69,7 @@ def read_partition(path: str, count: int, n: int) -> list[AnyArray]:
         raise DataError(
             f"the file has {lines:,} lines, but the dataset has {count:,} samples; {_FORMAT_ADVICE}"
         )
-    return _from_table(split_cells(text), count, n)
+    return _from_table(split_cells(text), count, n, classes)
 
 
 def _from_numpy(content: bytes, count: int, n: int) -> list[AnyArray]:
@@ -76,6 +79,8 @@ def _from_numpy(content: bytes, count: int, n: int) -> list[AnyArray]:
         if size > MAX_FILE_MIB << 20:
             problem = f"the file unpacks to {size >> 20:,} MiB, but the limit is {MAX_FILE_MIB} MiB"
             raise DataError(f"{problem}; {_FORMAT_ADVICE}")
+        if len(loaded) > 1:
+            _check_keys(loaded, count)
     arrays = [loaded] if isinstance(loaded, np.ndarray) else _sort_by_node(loaded, n)
     if len(arrays) > 1:
         return list(map(_coerce_integers, arrays))
@@ -87,10 +92,31 @@ def _from_numpy(content: bytes, count: int, n: int) -> list[AnyArray]:
 
 def _from_json(document: Any, count: int, n: int) -> list[AnyArray]:
     if isinstance(document, dict):
+        if {"users", "user_data"} <= document.keys():
+            raise DataError(
+                'the file has the layout of LEAF ("users" and "user_data"), which holds the samples '
+                f"themselves and not their numbers; load them in a custom task, or {_FORMAT_ADVICE}"
+            )
+        _check_keys(document, count)
         return _sort_by_node(document, n)
     if all(isinstance(node, int | float | str) for node in document):
         return _group_by_node(_coerce_integers(document).astype(str).tolist(), count, n)
     return list(map(_coerce_integers, document))
+
+
+def _check_keys(document: Mapping[str, Any], count: int) -> None:
+    """Raise ``DataError`` if a key of a JSON or npz file is not a node with a list of sample numbers."""
+    for key, values in document.items():
+        array = _coerce_integers(values)
+        if not array.size:
+            problem = "has no samples"
+        elif array.ndim != 1 or array.dtype.kind not in "iu":
+            problem = "does not hold a flat list of sample numbers"
+        elif key in _COLUMNS["node"].names and len(np.unique(array)) < len(array) == count:
+            problem = "seems to be the column of a table"
+        else:
+            continue
+        raise DataError(f"each key must be a node, but {format_toml_value(key)} {problem}; {_FORMAT_ADVICE}")
 
 
 def _reject_duplicate_keys(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
@@ -141,14 +167,14 @@ def _describe_expected_count(count: int) -> str:
     return f"the dataset has {count:,} training samples; write one line or entry for each"
 
 
-def _from_table(cells: Cells, count: int, n: int) -> list[AnyArray]:
+def _from_table(cells: Cells, count: int, n: int, classes: IntArray | None) -> list[AnyArray]:
     """Read a partition from a table that has either one line per sample or one line per node."""
     if not cells.rows:
         raise DataError(f"the file is empty; {_FORMAT_ADVICE}")
     line_per_node = count != n and 0 <= len(cells.rows) - n <= 1
     table = None if line_per_node else find_table(cells, _COLUMNS, required=("node",))
     if table is not None and (len(table) != n or count == n):
-        return _read_line_per_sample(table, count, n)
+        return _read_line_per_sample(table, count, n, classes)
     for lines in (count, n):
         extra = len(cells.rows) - lines
         if not 0 <= extra <= _MAX_TITLE_LINES or not _are_titles(cells.rows[:extra], cells.rows[extra:]):
@@ -202,7 +228,9 @@ def _check_other_columns(table: Table, samples: Sequence[int]) -> None:
             raise DataError(f'{problem}; name the right column "sample", or remove this one')
 
 
-def _read_line_per_sample(table: Table, count: int, n: int) -> list[AnyArray]:
+def _read_line_per_sample(
+    table: Table, count: int, n: int, classes: IntArray | None = None
+) -> list[AnyArray]:
     """Read a table in which each line gives the node of one sample."""
     nodes = table.texts("node")
     if len(table) != count:
@@ -219,6 +247,8 @@ def _read_line_per_sample(table: Table, count: int, n: int) -> list[AnyArray]:
             raise table.error(index, "sample", f"{problem}; list every sample once")
     if "sample" not in table or not table.name("sample").casefold().startswith(("sample", "example")):
         _check_other_columns(table, [sample - first for sample in samples])
+    if classes is not None:
+        check_label_columns(table, classes[np.array(samples) - first].tolist())
     return _group_by_node([nodes[index_of[sample]] for sample in sorted(samples)], count, n)
 
 

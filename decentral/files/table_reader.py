@@ -42,7 +42,7 @@ SECONDS: Mapping[str, float] = {
 """Units of time, with their length in seconds."""
 
 _MAX_TITLE_LINES = 50
-_MISSING = frozenset({"", "nan", "n/a", "null"})
+MISSING_CELLS = frozenset({"", "nan", "n/a", "null"})
 _BRACKETS = re.compile(r"(.*?)[\s_]*[(\[]\s*(.*?)\s*[)\]]")
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}(?:([,.\s'])\d{3})(?:\1\d{3})*(?:[,.]\d+)?")
 _INTEGER = re.compile(r"[+-]?\d+(\.\d*([eE][+-]?\d+)?|[eE][+-]\d+)?")
@@ -158,7 +158,7 @@ class Table:
         numeric = 2 * sum(count for cell, count in counts.items() if integers[cell] is not None) > len(cells)
         for cell in counts:
             damaged = integers[cell] is None and (is_number(cell) or " " in cell or cell in {"NA", "None"})
-            if cell.casefold() in _MISSING or SPREADSHEET_ERROR.fullmatch(cell) or (numeric and damaged):
+            if cell.casefold() in MISSING_CELLS or SPREADSHEET_ERROR.fullmatch(cell) or (numeric and damaged):
                 raise self._bad_cell(cells.index(cell), key, "an integer like the other ids")
         ids = {cell: cell if number is None else str(number) for cell, number in integers.items()}
         return [ids[cell] for cell in cells]

@@ -6,6 +6,7 @@ If a setting is marked with ``NamesFile``, a run keeps a copy of the file and gi
 from __future__ import annotations
 
 import json
+import os
 import re
 import unicodedata
 from pathlib import Path
@@ -23,6 +24,8 @@ BACKSLASH_ADVICE = (
     r"""slashes, as in "C:/data/graph.csv", or in single quotes, as in 'C:\data\graph.csv'"""
 )
 """The advice for a Windows path in a double-quoted TOML string."""
+_PYTHON_NOTATION = re.compile(r"(?:[A-Za-z_][\w.]*)?\(|(?:None|True|False|nan|inf)\b|\.\.\.")
+"""Matches what Python prints but JSON lacks, such as ``array(``, a tuple or ``None``."""
 
 
 class NamesFile:
@@ -70,9 +73,35 @@ def describe_syntax_error(text: str, error: Exception) -> str:
         if not character.isascii() and not character.isprintable():
             name = unicodedata.name(character, "control character").lower()
             return f"There is an invisible {name}, which must be an ordinary space (at {place[0]})"
-        if isinstance(error, json.JSONDecodeError) and character in {"#", "/", "`"}:
-            return f"JSON allows no comments or code fences, but line {place[1]} has one"
-    return str(error)
+    return _describe_json_error(error) if isinstance(error, json.JSONDecodeError) else str(error)
+
+
+def _describe_json_error(error: json.JSONDecodeError) -> str:
+    rest, line = error.doc[error.pos :], f"line {error.lineno}"
+    cause = str(error)
+    if not rest.strip():
+        cause = "the text ends before its brackets are closed"
+    elif rest[0] in "#/`":
+        cause = f"JSON allows no comments or code fences, but {line} has one"
+    elif rest[0] == "'":
+        cause = f"JSON needs double quotes, but {line} has single quotes, as Python prints them"
+    elif error.msg.startswith("Expecting property name") and (key := re.match(r"[^\s:,}]{1,40}", rest)):
+        cause = f"JSON needs keys in double quotes, but {line} has the unquoted key {key[0]}"
+    elif notation := _PYTHON_NOTATION.match(rest):
+        cause = f"{line} has `{notation[0]}`, which is Python's notation and not JSON"
+    elif error.msg.startswith("Expecting ','") and rest[0].isdecimal():
+        cause = f"JSON needs commas between numbers, but {line} lacks one, as in a printed NumPy array"
+    return cause
+
+
+def advise_on_backslash(path: str | Path) -> str | None:
+    """Return advice if a backslash may be the reason why ``path`` does not exist, or else None."""
+    # In "data\new.csv", TOML reads a line break. A --set value with an invalid escape keeps its quotes.
+    if re.search(r'[\b\t\n\f\r]|^".*\\', str(path)):
+        return BACKSLASH_ADVICE
+    if "\\" in str(path) and os.sep != "\\":
+        return "a backslash separates folders only on Windows, so write the path with forward slashes"
+    return None
 
 
 def read_file_bytes(path: str | Path) -> bytes:
@@ -89,8 +118,5 @@ def read_file_bytes(path: str | Path) -> bytes:
         return file.read_bytes()
     except (OSError, RuntimeError) as error:  # RuntimeError: ``~name`` of an unknown user
         cause = getattr(error, "strerror", None) or error
-        advice = "correct the path or the file"
-        # In "data\new.csv", TOML reads a line break. A --set value with an invalid escape keeps its quotes.
-        if re.search(r'[\b\t\n\f\r]|^".*\\', str(path)):
-            advice = BACKSLASH_ADVICE
+        advice = advise_on_backslash(path) or "correct the path or the file"
         raise DataError(f"the file cannot be read ({cause}); {advice}") from error

@@ -81,7 +81,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     from decentral.results.reading.scenarios import describe_unequal_grids
 
     executor = choose_executor(params["executor"], hosts)
-    check_with_data(study, executor)
+    check_with_data(study, executor, is_new=True)
     check_new_algorithms(study, executor)
     if hosts is not None:
         hosts = hosts.limit(params["cores"], params["memory"])

@@ -128,8 +128,9 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
     check_code_cache(study.jobs, display)
     pins = partial(pin_sources, Inventory(experiment.arms).modules)
     with pins(), start_agents_early(study.jobs, options, display) as cluster:
-        check_with_data(study, executor)
-        if options.repeats is None and options.extends is None:
+        is_new = options.repeats is None and options.extends is None
+        check_with_data(study, executor, is_new=is_new)
+        if is_new:
             check_new_algorithms(study, executor)
         if study.tuning is None:
             create_folder = partial(create_run_folder, options.out, experiment.name)

@@ -66,7 +66,7 @@ def make_validation_fail(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make job validation fail, but only after the launcher has logged in to every host."""
     before = count_logins(lab)
 
-    def check_all(*_: object) -> None:
+    def check_all(*_: object, **__: object) -> None:
         wait_for("logins", lambda: all(map(gt, count_logins(lab), before)), 60)
         raise ConfigError("no")
 

@@ -39,7 +39,11 @@ from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.trainers.fingerprint import LARGE_MODEL_VALUES, warm_up
 from decentral.launch.trainers.local import load_learning, load_task
 from decentral.launch.trainers.poisoning import try_poisoning
-from decentral.launch.trainers.sample_selection import partition_samples, select_evaluation_samples
+from decentral.launch.trainers.sample_selection import (
+    check_partition_labels,
+    partition_samples,
+    select_evaluation_samples,
+)
 from decentral.launch.trainers.task_checks import check_membership_inference, check_poisoning
 from decentral.system import CAN_RUN_AGENT
 from decentral.training.interfaces import FLOAT_BYTES, LoadedTask
@@ -56,12 +60,13 @@ MAX_TRIAL_BYTES = 10**9
 
 
 @announce_if_slow("loading the data and trying the jobs")
-def check_with_data(study: Study, executor: str = "processes") -> None:
+def check_with_data(study: Study, executor: str = "processes", *, is_new: bool = False) -> None:
     """Run the checks that need data or models on all jobs of the planned experiment ``study``.
 
     This partitions the data with every seed, and briefly runs the user's own algorithms and tasks. Jobs for
     hyperparameter tuning are checked too. The datasets are loaded, and torch is imported if there are custom
-    models.
+    models. The labels in a partition file are checked only if the run ``is_new``, so that a stored run can
+    still continue.
 
     Raises:
         ConfigError: a check failed. The error lists the problems of all arms, without duplicates. For an
@@ -69,7 +74,7 @@ def check_with_data(study: Study, executor: str = "processes") -> None:
         DataError: a dataset is damaged.
     """
     if study.tuning is not None:
-        check_with_data(study.tuning, executor)
+        check_with_data(study.tuning, executor, is_new=is_new)
     trained = [job for job in study.jobs if not job.training.untrained]
     custom_task_jobs = [job for job in trained if job.arm.data.has_custom_model]
     tasks: dict[str, LoadedTask] = {}
@@ -87,7 +92,7 @@ def check_with_data(study: Study, executor: str = "processes") -> None:
             identify_algorithm,
             lambda jobs: _try_algorithm(jobs[0]),
         )
-        _check_each_arm(trained, samples_key, lambda jobs: _find_partition_problems(jobs, tasks))
+        _check_each_arm(trained, samples_key, lambda jobs: _find_partition_problems(jobs, tasks, is_new))
         _check_each_arm(
             custom_task_jobs,
             lambda job: repr((job.arm.data, job.arm.train)),
@@ -247,7 +252,9 @@ def _limit_threads(loaded: LoadedTask) -> AbstractContextManager[None]:
     return single_threaded()
 
 
-def _find_partition_problems(jobs: Sequence[JobSpec], tasks: dict[str, LoadedTask]) -> list[str]:
+def _find_partition_problems(
+    jobs: Sequence[JobSpec], tasks: dict[str, LoadedTask], is_new: bool
+) -> list[str]:
     """Try to partition the data for each of one arm's ``jobs``, and return any problems.
 
     If a problem occurs only with some seeds, its message names them.
@@ -267,6 +274,8 @@ def _find_partition_problems(jobs: Sequence[JobSpec], tasks: dict[str, LoadedTas
         check_poisoning(training, loaded)
         check_membership_inference(training, loaded)
         node_shards = partition_samples(training, loaded)
+        if is_new:
+            check_partition_labels(training, loaded)
         for shard in node_shards if training.evaluate.scope == "local" else ():
             select_evaluation_samples(training, loaded, shard)
 
