@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
 from importlib.util import find_spec
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from decentral.errors import DataError, join_with_and
+from decentral.files.text import advise_on_backslash
 
 CONFIG, PREPROCESSOR, TOKENIZER = "config.json", "preprocessor_config.json", "tokenizer.json"
 REQUIRED_MODULES = ("transformers", "peft")
@@ -47,9 +48,8 @@ def fetch_model_file(model: str, name: str) -> Path:
         raise DataError(f"pretrained models need {join_with_and(missing)}; run pip install transformers peft")
     if (folder := _local_folder(model)) is not None:
         if not os.path.isdir(folder):
-            raise DataError(
-                "this path is not a folder on this machine; correct the path, or copy the model there"
-            )
+            advice = advise_on_backslash(model) or "correct the path, or copy the model there"
+            raise DataError(f"this path is not a folder on this machine; {advice}")
         if not os.path.isfile(folder / name):
             raise _missing_file_error(name)
         return folder / name
@@ -97,6 +97,20 @@ def read_settings(file: Path) -> dict[str, Any]:
     if not isinstance(settings, dict):
         raise damaged_file_error(file, "it is not a JSON object")
     return settings
+
+
+def read_model_type(config: Mapping[str, Any]) -> str:
+    """Return the name by which transformers knows the model with the settings ``config``.
+
+    Raises:
+        DataError: the model has the format of another library.
+    """
+    if config.get("model_type") is not None:
+        return str(config["model_type"])
+    problem = f"its {CONFIG} has no model_type, so the model does not have the format of transformers"
+    if "pretrained_cfg" in config or {"architecture", "num_classes"} <= config.keys():
+        problem = "the model has the format of timm, and not of transformers"
+    raise DataError(f"{problem}; name a model for transformers, or load this one in a custom task")
 
 
 def damaged_file_error(file: Path, cause: str) -> DataError:

@@ -20,7 +20,7 @@ from decentral import AnyArray
 from decentral.data.storage import hash_file_contents, load_cached_arrays, locate_dataset
 from decentral.errors import DataError, format_problem, prefix_config_errors
 from decentral.files.names import list_files
-from decentral.files.text import decode_text
+from decentral.files.text import advise_on_backslash, decode_text
 from decentral.system import count_cores
 from decentral.tasks._causality import USE_CAUSAL, check_behavior, check_config, vocabulary_size
 from decentral.tasks._model_files import (
@@ -31,6 +31,7 @@ from decentral.tasks._model_files import (
     damaged_file_error,
     fetch_model_file,
     fetch_weight_files,
+    read_model_type,
     read_settings,
     summarize_error,
 )
@@ -132,7 +133,7 @@ def _build_meta_model(auto_class: Any, folder: Path, mismatch_message: str, **se
     import transformers
 
     stored = read_settings(folder / CONFIG)
-    model_type = str(stored.get("model_type"))
+    model_type = read_model_type(stored)
     if model_type not in transformers.CONFIG_MAPPING:
         problem = (
             f"the model has the model_type {model_type}, which transformers {transformers.__version__} does "
@@ -224,8 +225,11 @@ class PretrainedImages(PartlyExchanged):
 
     def _files(self) -> list[Path]:
         with prefix_config_errors("data.model", self.model):
+            config = fetch_model_file(self.model, CONFIG)
+            read_model_type(read_settings(config))  # Another library's model also lacks the other files.
             return [
-                *(fetch_model_file(self.model, name) for name in (CONFIG, PREPROCESSOR)),
+                config,
+                fetch_model_file(self.model, PREPROCESSOR),
                 *fetch_weight_files(self.model),
             ]
 
@@ -426,10 +430,8 @@ class PretrainedText(PartlyExchanged):
         folder = locate_dataset(self.text)
         if files := list_files(folder, "*.txt"):
             return files
-        raise DataError(
-            f"{folder}: there are no *.txt files in this folder; put text files there, or set data.text to "
-            "another folder"
-        )
+        advice = advise_on_backslash(self.text) or "put text files there, or set data.text to another folder"
+        raise DataError(f"{folder}: there are no *.txt files in this folder; {advice}")
 
 
 def _tokenize_files(files: list[Path], tokenizer_file: Path, tokens: int) -> _TokenizedText:

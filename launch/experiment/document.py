@@ -129,11 +129,22 @@ def parse_override(text: str) -> Override:
     return Override(nest_value(keys, value), arm)
 
 
+_ESCAPE_ERRORS = ("Unescaped '\\'", "Invalid hex value", "Escaped character")
+"""The beginnings of tomllib's messages for a wrong backslash."""
+
+
 def parse_value(text: str) -> Any:
-    """Parse a value on the command line as TOML. If that fails, return it as a plain string."""
+    """Parse a value on the command line as TOML. If that fails, return it as a plain string.
+
+    Raises:
+        ConfigError: the value is a list or a table, and a backslash makes it invalid.
+    """
     try:
         parsed = load_toml(f"value = {text}")
-    except tomllib.TOMLDecodeError:
+    except tomllib.TOMLDecodeError as error:
+        if text.startswith(("[", "{")) and str(error).startswith(_ESCAPE_ERRORS):
+            problem = "the value is not valid TOML"
+            raise ConfigError(format_problem("--set", text, problem, BACKSLASH_ADVICE)) from error
         return text
     return parsed["value"] if len(parsed) == 1 else text
 
@@ -446,7 +457,7 @@ def parse_config_text(label: str, path: Path, text: str) -> Table:
         if reason.startswith("Cannot"):  # tomllib's messages for a key that is defined twice
             problem += " (the key was already set earlier in the file)"
             advice = 'write it once, as in data = { name = "digits", partition = "iid" }'
-        elif reason.startswith(("Unescaped '\\'", "Invalid hex value", "Escaped character")):
+        elif reason.startswith(_ESCAPE_ERRORS):
             advice = BACKSLASH_ADVICE
     except LimitError as error:
         problem, advice = str(error), "correct the file (docs/reference/limits.md)"

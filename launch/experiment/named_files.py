@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from decentral.errors import ConfigError, format_problem
+from decentral.files.text import advise_on_backslash
 
 
 @dataclass(frozen=True)
@@ -37,8 +38,12 @@ def locate_named_files(names: tuple[str, ...], folder: Path, copies: Mapping[str
     for name in names:
         path = paths[name] = copies.get(name) or Path(os.path.abspath(folder / os.path.expanduser(name)))
         if not os.path.isfile(path) and not os.path.isdir(path):
-            advice = "write its path relative to the experiment file, without wildcards"
-            problems.append(format_problem("files", name, f"there is no file or folder {path}", advice))
+            shown = path if name.isprintable() else "with this name"
+            advice = (
+                advise_on_backslash(name)
+                or "write its path relative to the experiment file, without wildcards"
+            )
+            problems.append(format_problem("files", name, f"there is no file or folder {shown}", advice))
         elif folder.is_relative_to(path):
             advice = "list only the files and subfolders that your code reads"
             problems.append(format_problem("files", name, "this folder contains the experiment", advice))

@@ -13,7 +13,8 @@ from numpy.typing import NDArray
 from decentral.errors import ConfigError
 from decentral.files.decompression import read_input_text
 from decentral.files.node_ids import sort_ids
-from decentral.topology.graph_files import is_default_numbering, read_matrix
+from decentral.network.model import MAX_DELAY_MS, MAX_MBPS, MIN_MBPS
+from decentral.topology.graph_files import Matrix, is_default_numbering, read_matrix
 
 _BEFORE_UNIT = r"""(?:^|\bin |[(\[_,;:#=/"\t] ?)"""
 _STATEMENTS = {
@@ -50,7 +51,8 @@ def read_network_matrix(path: str, key: str, n: int, sites: list[Sites]) -> NDAr
     Raises:
         ConfigError: the file is no full matrix, or says that it holds something else than ``key``.
     """
-    names, matrix = read_matrix(Path(path), n)
+    read = read_matrix(Path(path), n)
+    names, matrix = read.ids, read.values
     lines = [*enumerate(read_input_text(path).split("\n"), 1)]
     for number, line in lines[:_NOTE_LINES] + lines[_NOTE_LINES:][-_NOTE_LINES:]:
         for match in re.finditer(f"{_STATEMENTS[key]}|{_TRANSPOSED}", line):
@@ -64,8 +66,38 @@ def read_network_matrix(path: str, key: str, n: int, sites: list[Sites]) -> NDAr
             "the matrix has values on only one side of the diagonal; fill in both sides, for example with "
             "matrix + matrix.T"
         )
+    _check_cells(read, key)
     sites.append(Sites(path, sort_ids(names), names != sort_ids(names)))
     return matrix
+
+
+def look_up_range(key: str) -> tuple[str, float, float, float]:
+    """Return the quantity of the setting ``key``, its lowest and highest value, and its value without a link.
+
+    The last value is valid too. It belongs on the diagonal of a matrix.
+    """
+    return (
+        ("latency", 0.0, MAX_DELAY_MS, 0.0)
+        if key == "latency_ms"
+        else ("bandwidth", MIN_MBPS, MAX_MBPS, np.inf)
+    )
+
+
+def _check_cells(matrix: Matrix, key: str) -> None:
+    """Raise ``ConfigError`` with the line and both nodes of the first invalid cell outside the diagonal."""
+    quantity, low, high, diagonal = look_up_range(key)
+    values = matrix.values
+    is_valid = ((low <= values) & (values <= high)) | (values == diagonal) | np.eye(len(values), dtype=bool)
+    if is_valid.all():
+        return
+    sender, receiver = min(np.argwhere(~is_valid).tolist(), key=lambda entry: matrix.locate(*entry)[0])
+    line, cell = matrix.locate(sender, receiver)
+    names = sort_ids(matrix.ids) or [f"node {node}" for node in range(len(values))]
+    problem = f"has `{cell}`, which is not a valid {quantity}" if cell else "is empty"
+    raise ConfigError(
+        f"line {line}: the cell from {names[sender]} to {names[receiver]} {problem}; write a number from "
+        f"{low:g} to {high:g}"
+    )
 
 
 def check_same_sites(sites: list[Sites]) -> None:

@@ -29,11 +29,8 @@ from decentral.errors import (
 from decentral.files.decompression import read_input_text
 from decentral.files.text import FileName, describe_syntax_error
 from decentral.network.colocation import assign_nodes_to_hosts, fill_unknown_cores
-from decentral.network.formats.matrix_files import Sites, check_same_sites, read_network_matrix
+from decentral.network.formats.matrix_files import Sites, check_same_sites, look_up_range, read_network_matrix
 from decentral.network.model import (
-    MAX_DELAY_MS,
-    MAX_MBPS,
-    MIN_MBPS,
     LinkSettings,
     Milliseconds,
     NetworkModel,
@@ -41,7 +38,7 @@ from decentral.network.model import (
 )
 from decentral.network.routing import NetworkValues, network_from_graph
 from decentral.seeding import Seeds
-from decentral.topology.graph_files import is_attributed_graph, is_default_numbering, read_graph
+from decentral.topology.graph_files import is_attributed_graph, is_default_numbering, read_graph, read_matrix
 
 _KEYS = ("uplink_mbps", "downlink_mbps", "pair_mbps", "latency_ms")
 FORMATS: Mapping[str, tuple[str, str]] = {
@@ -189,6 +186,7 @@ def _read_named_matrix(path: str, n: int, sites: list[Sites]) -> NetworkValues:
     """Read a plain matrix. The file name determines whether it holds latencies or bandwidths."""
     keys = [key for key, name in _QUANTITY_PATTERNS.items() if name.search(Path(path).stem)]
     if len(keys) != 1 or _OTHER_UNIT_PATTERN.search(Path(path).stem):
+        read_matrix(Path(path), n)  # If the file is no matrix, its name is not the cause.
         advice = (
             f'replace path with latency_ms = "{path}" (one-way latency in ms) or pair_mbps = "{path}" '
             "(bandwidth in Mbit/s)"
@@ -211,9 +209,7 @@ def _validate_values(key: str, value: Any, n: int, kind: str = "nodes") -> NDArr
     Raises:
         ConfigError: a number is invalid, or the shape does not match ``n``.
     """
-    quantity, low, high, diagonal = "bandwidth", MIN_MBPS, MAX_MBPS, math.inf
-    if key == "latency_ms":
-        quantity, low, high, diagonal = "latency", 0.0, MAX_DELAY_MS, 0.0
+    quantity, low, high, diagonal = look_up_range(key)
     shape = (n,) if key in ("uplink_mbps", "downlink_mbps") else (n, n)
     array = np.array(value, dtype=object)
     if array.shape not in ((), shape):

@@ -184,7 +184,7 @@ class TestFile:
                 File(path=str(tmp_path / f"{name}.csv")).build(2, SEEDS)
         (tmp_path / "m.csv").write_text("0,\n1,0\n")
         for key in ("latency_ms", "pair_mbps"):
-            with pytest.raises(ConfigError, match=rf"{key}\[0\]\[1\] = nan is not "):
+            with pytest.raises(ConfigError, match="line 1: the cell from node 0 to node 1 is empty"):
                 File(**{key: str(tmp_path / "m.csv")}).build(2, SEEDS)
         (tmp_path / "half.csv").write_text("0,1,2\n0,0,3\n0,0,0\n")
         with pytest.raises(ConfigError, match=r"one side of the diagonal; .* matrix \+ matrix.T"):

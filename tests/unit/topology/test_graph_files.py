@@ -272,7 +272,7 @@ def test_matrices_are_read_as_spreadsheets_and_programs_write_them(tmp_path: Pat
 
 def test_a_matrix_may_lack_its_diagonal(tmp_path: Path) -> None:
     (tmp_path / "m.csv").write_text(",5.5,9\n5,,4\n9,4,\n")
-    _, actual = read_matrix(tmp_path / "m.csv", 3)
+    actual = read_matrix(tmp_path / "m.csv", 3).values
     assert np.isnan(np.diag(actual)).all()
     assert np.nan_to_num(actual).tolist() == MATRIX
 
