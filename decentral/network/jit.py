@@ -1,6 +1,9 @@
 """Compile the network's inner loops with numba, or run the same functions as Python where that fails.
 
 A *kernel* is a module of plain functions that never allocate memory. The kernel does not import numba.
+
+numba's own cache has no checksum, and can mix up the code of processors that share a folder. A kernel is
+therefore serialized as numba does it, but stored in the cache of the training steps.
 """
 
 from __future__ import annotations
@@ -8,15 +11,16 @@ from __future__ import annotations
 import hashlib
 import inspect
 import os
+import pickle
+import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
+from decentral.compiler.code_cache import load_entry, store_entry
 from decentral.data.storage import code_folder
-from decentral.system import HAS_POSIX_PERMISSIONS, find_permission_problem
 
 _OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}
 """Without reference counts and checks for division by zero, the loops are several times faster."""
@@ -47,63 +51,75 @@ def compile_kernel(
     """
     if find_obstacle() is not None:
         return None
+    import numba
+
+    signatures = {function: tuple(map(numba.typeof, arguments)) for function, arguments in examples.items()}
+    path = _locate_entry(modules, signatures)
+    content = None if path is None else load_entry(path)
+    if content is None:
+        results = _compile(modules, signatures)
+        if path is not None:
+            store_entry(path, _serialize(results))
+    else:
+        results = _deserialize(content)
+    compiled = SimpleNamespace(results=results)  # The results own the machine code.
+    for function, result in zip(signatures, results, strict=True):
+        # Calling the entry point saves a dispatcher's comparison of the records' types.
+        setattr(compiled, function.__name__, result.entry_point)
+    return compiled
+
+
+def _compile(modules: Sequence[ModuleType], signatures: Mapping[Any, tuple[Any, ...]]) -> list[Any]:
+    """Return numba's ``CompileResult`` for each entry point in ``signatures``."""
+    import numba
     from numba.extending import register_jitable
 
     for module in modules:
         for function in vars(module).values():
             if inspect.isfunction(function) and function.__module__ == module.__name__:
                 register_jitable(**_OPTIONS)(function)
-    if (folder := _prepare_cache(modules)) is not None:
-        try:
-            return _compile(examples, folder)
-        except Exception:  # The cache is damaged or its disk is full. A fault of the code recurs below.
-            for path in folder.glob("*/*.nb[ic]"):
-                with suppress(OSError):
-                    path.unlink()
-    return _compile(examples, None)
+    results = []
+    for function, signature in signatures.items():
+        dispatcher = numba.njit(function, **_OPTIONS)
+        dispatcher.compile(signature)
+        results.append(dispatcher.overloads[signature])
+    return results
 
 
-def _compile(examples: Mapping[Any, Sequence[object]], folder: Path | None) -> SimpleNamespace:
-    import numba
+def _serialize(results: Sequence[Any]) -> bytes:
+    from numba.core.serialize import dumps
 
-    settings = vars(numba.config)
-    users_folder = settings["CACHE_DIR"]
-    settings["CACHE_DIR"] = str(folder or users_folder)
-    try:
-        dispatchers = {each: numba.njit(each, cache=folder is not None, **_OPTIONS) for each in examples}
-    finally:
-        settings["CACHE_DIR"] = users_folder
-    compiled = SimpleNamespace(dispatchers=dispatchers)  # The dispatchers own the machine code.
-    for function, arguments in examples.items():
-        # Calling the entry point saves the dispatcher's comparison of the records' types.
-        entry_point = dispatchers[function].compile(tuple(map(numba.typeof, arguments)))
-        setattr(compiled, function.__name__, entry_point)
-    return compiled
+    return bytes(dumps([result._reduce() for result in results]))
 
 
-def _prepare_cache(modules: Sequence[ModuleType]) -> Path | None:
-    """Return a folder for numba's cache that only this user can change, or None if there is none.
+def _deserialize(content: bytes) -> list[Any]:
+    """Load the machine code in ``content``, which must be intact and must come from this user."""
+    from numba.core.compiler import CompileResult
+    from numba.core.registry import cpu_target
 
-    numba notices only changes of the file that has the entry point, so the name depends on all sources.
+    context = cpu_target.target_context
+    context.refresh()
+    return [CompileResult._rebuild(context, *fields) for fields in pickle.loads(content)]
+
+
+def _locate_entry(modules: Sequence[ModuleType], signatures: Mapping[Any, tuple[Any, ...]]) -> Path | None:
+    """Return the cache file of a kernel, or None if there is no cache.
+
+    The name depends on everything that the machine code depends on.
     """
-    if (parent := code_folder()) is None:
+    if (folder := code_folder()) is None:
         return None
-    digest = hashlib.sha256(os.path.expanduser("~").encode())  # Users may share the parent.
-    for module in modules:
-        digest.update(inspect.getsource(module).encode())
-    folder = parent / f"numba-{digest.hexdigest()[:16]}"
-    try:
-        if find_permission_problem(str(parent)) is not None:
-            return None
-        parent.parent.mkdir(0o775, parents=True, exist_ok=True)
-        parent.mkdir(0o700, exist_ok=True)
-        folder.mkdir(0o700, exist_ok=True)
-        is_private = not HAS_POSIX_PERMISSIONS or _is_private(folder)
-    except OSError:
-        return None
-    return folder if is_private and os.access(folder, os.W_OK) else None
+    import llvmlite
+    import numba
+    import numpy
+    from numba.core.registry import cpu_target
 
-
-def _is_private(folder: Path) -> bool:
-    status = folder.lstat()
-    return status.st_uid == os.geteuid() and not status.st_mode & 0o077
+    key = [
+        os.path.expanduser("~"),  # Users may share the folder, but do not load each other's files.
+        cpu_target.target_context.codegen().magic_tuple(),  # the system, the processor and its features
+        sys.version,
+        [library.__version__ for library in (numba, llvmlite, numpy)],
+        [inspect.getsource(module) for module in (sys.modules[__name__], *modules)],
+        [(function.__name__, str(signature)) for function, signature in signatures.items()],
+    ]
+    return folder / f"{hashlib.sha256(ascii(key).encode()).hexdigest()[:32]}.numba"

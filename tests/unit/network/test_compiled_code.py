@@ -108,30 +108,31 @@ def send(**settings):
     while not links.step():
         pass
 
+from decentral.network import jit
+compile_again = jit._compile
+jit._compile = lambda *arguments: print("compiled") or compile_again(*arguments)
 send()
 assert "numba" not in sys.modules
 send(contention="both", concurrency="all")
-from decentral.network.bandwidth_sharing import load_sharing_code
-(dispatcher,) = load_sharing_code().dispatchers.values()
-print("loaded" if dispatcher.stats.cache_hits else "compiled")
 """
 
 
-def send_in_new_process(cache):
-    environment = os.environ | {"PYTHONPATH": str(ROOT), "DECENTRAL_CACHE": str(cache)}
-    return subprocess.check_output([sys.executable, "-c", SEND], env=environment, text=True).strip()
+def send_in_new_process(cache, **variables):
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "DECENTRAL_CACHE": str(cache)} | variables
+    output = subprocess.check_output([sys.executable, "-c", SEND], env=environment, text=True)
+    return output.strip() or "loaded"
 
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_the_cache_is_used_only_while_it_is_intact_and_private(tmp_path):
+def test_the_cache_is_used_only_while_it_is_intact_private_and_of_this_processor(tmp_path):
+    assert send_in_new_process(tmp_path, NUMBA_CPU_NAME="generic") == "compiled"
+    (foreign,) = (tmp_path / "compiled").iterdir()
+    assert send_in_new_process(tmp_path) == "compiled"
+    assert not [*(ROOT / "decentral").rglob("*.nbi")]
+    (code,) = {*(tmp_path / "compiled").iterdir()} - {foreign}
+    code.write_bytes(foreign.read_bytes())
     assert send_in_new_process(tmp_path) == "compiled"
     assert send_in_new_process(tmp_path) == "loaded"
-    assert not [*(ROOT / "decentral").rglob("*.nbi")]
-    (folder,) = (tmp_path / "compiled").glob("numba-*")
-    folder.chmod(0o777)
-    assert send_in_new_process(tmp_path) == "compiled"
-    folder.chmod(0o700)
-    (code,) = folder.rglob("*.nbc")
-    code.write_bytes(code.read_bytes()[:100])
+    code.chmod(0o666)
     assert send_in_new_process(tmp_path) == "compiled"
