@@ -42,9 +42,12 @@ def validate(*, context: typer.Context, **_: Any) -> None:
 
     This command also checks the hosts file, but it does not start any node or connect to any host.
     """
+    from decentral.data.storage import skip_entry_checks
+
     hosts = load_chosen_hosts(context)
     max_jobs = _MAX_CHECKED_JOBS if hosts is None else None  # The hosts' loads depend on all jobs.
-    show_plan(load_study(context.params, max_jobs), context.params, hosts)
+    with skip_entry_checks():
+        show_plan(load_study(context.params, max_jobs), context.params, hosts)
 
 
 def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> None:

@@ -7,11 +7,15 @@ import hashlib
 import io
 import multiprocessing
 import os
+import subprocess
+import sys
 import tarfile
 import threading
+import warnings
 import zipfile
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -22,6 +26,7 @@ from decentral import AnyArray
 from decentral.data import http_transfer, storage
 from decentral.data.download import PublishedDataset
 from decentral.errors import DataError, PreflightError
+from tests.support.damage import zero_random_block
 
 
 @pytest.fixture(autouse=True)
@@ -322,9 +327,87 @@ def test_full_disk_names_the_folder(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [path.name for path in storage.cache_folder().iterdir()] == [".full-v1.lock"]
 
 
-def test_a_damaged_cache_is_refused() -> None:
-    storage.load_cached_arrays("small-v1", build_small)
-    file = storage.cache_folder() / "small-v1" / "inputs.npy"
-    file.write_bytes(file.read_bytes()[:-1])
-    with pytest.raises(PreflightError, match=r"small-v1 is damaged .*delete this folder"):
-        storage.load_cached_arrays("small-v1", build_small)
+def build_large() -> dict[str, AnyArray | storage.ChunkedArray]:
+    chunks = np.split(np.arange(1, 9001, dtype=np.int32), 3)
+    return {"inputs": storage.ChunkedArray((9000,), np.int32, chunks), "labels": np.arange(1, 3001)}
+
+
+def load_large() -> None:
+    arrays = storage.load_cached_arrays("large-v1", build_large)
+    assert {name: array.tolist() for name, array in arrays.items()} == {
+        "inputs": list(range(1, 9001)),
+        "labels": list(range(1, 3001)),
+    }
+
+
+@pytest.fixture
+def entry() -> Path:
+    """The folder of a cache entry that an earlier run has built."""
+    load_large()
+    storage.forget_checked_entries()
+    return storage.cache_folder() / "large-v1"
+
+
+@pytest.mark.parametrize("has_checksums", [True, False])
+def test_only_the_damaged_file_of_an_entry_is_replaced(entry: Path, has_checksums: bool) -> None:
+    inode = (entry / "labels.npy").stat().st_ino
+    file = entry / "inputs.npy"
+    damages = [file.unlink, partial(os.truncate, file, 0), partial(os.truncate, file, 5000)]
+    for damage in [*damages, *(partial(zero_random_block, file, seed) for seed in range(10))]:
+        if not has_checksums:  # as in version 0.7.0
+            (entry / "checksums.json").unlink()
+        damage()
+        storage.forget_checked_entries()
+        with pytest.warns(UserWarning, match=r"large-v1 had damaged files \(inputs.npy\)"):
+            load_large()
+    assert (entry / "labels.npy").stat().st_ino == inode
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, partial(zero_random_block, seed=0)])
+def test_lost_checksums_are_restored_without_a_warning(entry: Path, damage: Callable[[Path], None]) -> None:
+    before = (entry / "checksums.json").read_bytes()
+    damage(entry / "checksums.json")
+    load_large()
+    assert (entry / "checksums.json").read_bytes() == before
+
+
+@pytest.mark.linux
+def test_simultaneous_processes_repair_an_entry_once(entry: Path, tmp_path: Path) -> None:
+    zero_random_block(entry / "labels.npy", 0)
+    fork = multiprocessing.get_context("fork")
+    ready = fork.Barrier(3)
+
+    def work() -> None:
+        ready.wait()
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            load_large()
+        (tmp_path / f"{os.getpid()}.repairs").write_text(str(len(caught)))
+
+    workers = [fork.Process(target=work) for _ in range(3)]
+    for worker in workers:
+        worker.start()
+    for worker in workers:
+        worker.join()
+    assert sorted(path.read_text() for path in tmp_path.glob("*.repairs")) == ["0", "0", "1"]
+
+
+def test_a_read_only_entry_is_used_unless_it_is_damaged(entry: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "access", lambda *_: False)  # root may write to every folder
+    load_large()
+    (entry / "checksums.json").unlink()
+    with pytest.warns(UserWarning, match="has no checksums and is read-only"):
+        load_large()
+    assert not (entry / "checksums.json").exists()
+    zero_random_block(entry / "inputs.npy", 0)
+    storage.forget_checked_entries()
+    with pytest.raises(PreflightError, match=r"inputs\.npy is damaged .* set DECENTRAL_CACHE"):
+        load_large()
+
+
+@pytest.mark.slow
+def test_a_process_and_its_children_check_an_entry_once(entry: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    load_large()
+    monkeypatch.setattr(storage, "_compute_checksum", pytest.fail)
+    load_large()
+    program = "import decentral.data.storage as s; del s._Checksum; s.load_cached_arrays('large-v1', None)"
+    subprocess.run([sys.executable, "-c", program], check=True)
