@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from decentral.errors import ConfigError, format_problem
+from decentral.errors import ConfigError, format_problem, join_with_and
 from decentral.files.atomic_write import make_write_error
 from decentral.files.old_settings import Change
 from decentral.files.run_records import (
@@ -23,13 +23,14 @@ from decentral.launch.plan.engine_choice import checkpoint_mismatch
 from decentral.launch.plan.executor_choice import adapt_executor
 from decentral.launch.plan.study import build_study
 from decentral.launch.progress.display import Progress
-from decentral.launch.progress.watch import RunStatus, read_status
+from decentral.launch.progress.watch import RunStatus, list_runs, read_status
 from decentral.launch.run_folder.checkpoints import (
     Checkpoint,
     checkpoint_folder,
     find_latest_checkpoint,
     list_checkpoint_numbers,
 )
+from decentral.launch.run_folder.experiment_file import read_original_text
 from decentral.launch.run_folder.folder import TUNING, JobFolder, RunFolder
 from decentral.launch.run_folder.manifest import Job
 from decentral.launch.runs.earlier_run import (
@@ -41,9 +42,13 @@ from decentral.launch.runs.earlier_run import (
 )
 from decentral.launch.runs.jobs import check_same_data, prepare_resume
 from decentral.launch.runs.outdated_arms import describe_changes, find_corrections
+from decentral.launch.runs.resume import release_own_run, resume_run
 from decentral.launch.runs.run_options import Extension, RunOptions
 from decentral.launch.runs.session import create_jobs, run_experiment
 from decentral.launch.user_code.late_files import READS_FOLDER
+from decentral.launch.user_code.run_code import RunCode, read_run_code
+from decentral.launch.user_code.script_classes import find_script_changes
+from decentral.launch.user_code.user_modules import find_changed_modules, find_user_modules
 from decentral.notes import Note
 
 LIMITS = ("run.max_rounds", "run.time_limit_s")
@@ -53,6 +58,7 @@ def extend_run(run: Path, overrides: Sequence[str], options: RunOptions, display
     """Run the jobs of the run folder ``run`` up to later limits in a new folder beside it, and return that.
 
     ``overrides`` holds the new limits as texts such as ``run.max_rounds=600``. ``run`` is not changed.
+    If an earlier call has extended ``run`` to the same limits with the same code, its folder is resumed.
 
     Raises:
         ConfigError: an override is not a later limit, or ``run`` cannot be resumed.
@@ -68,9 +74,62 @@ def extend_run(run: Path, overrides: Sequence[str], options: RunOptions, display
     if problems := list(_find_limit_problems(experiment, limits)):
         raise ConfigError(problems)
     with restore_run(experiment, original, options, display) as (experiment, code):
-        return _extend_jobs(
-            replace(status, folder=original), experiment, overrides, replace(options, code=code), display
-        )
+        status = replace(status, folder=original)
+        earlier = _find_same_extension(status, experiment, limits, code, display)
+        if earlier is None:
+            return _extend_jobs(status, experiment, overrides, replace(options, code=code), display)
+    display.note(f"{earlier.name} already extends {status.name} to this limit")
+    release_own_run(earlier)
+    return resume_run(earlier.run, options, display)
+
+
+def _find_same_extension(
+    status: RunStatus,
+    experiment: Experiment,
+    limits: Mapping[str, Any],
+    code: RunCode | None,
+    display: Progress,
+) -> RunStatus | None:
+    """Return the newest extension of a run with ``limits`` and the code in use, or say why none fits."""
+    extensions = [each for each in list_runs(status.folder.parent) if _is_extension(each, status, limits)]
+    changes = [_list_code_changes(each, status, experiment, code) for each in extensions]
+    if [] in changes:
+        return extensions[changes.index([])]
+    if extensions:
+        cause = ", and ".join(changes[0])
+        display.show(Note(f"{extensions[0].name} has the same limit, but is not continued: {cause}"))
+    return None
+
+
+def _is_extension(candidate: RunStatus, original: RunStatus, limits: Mapping[str, Any]) -> bool:
+    """Return whether ``candidate`` extends the run ``original``, which is beside it, to ``limits``."""
+    # Their parent folder may have moved, and another run may have had the same name before.
+    if Path(candidate.manifest.get("extends", "")).name != original.folder.name:
+        return False
+    if str(candidate.manifest.get("started_utc")) < str(original.manifest.get("started_utc")):
+        return False
+    if read_original_text(RunFolder(candidate.folder)) != read_original_text(RunFolder(original.folder)):
+        return False
+    inherited = list(original.manifest.get("overrides") or ())
+    words = list(candidate.manifest.get("overrides") or ())
+    added = words[len(inherited) + 1 :: 2]  # the values of the further options --set
+    if words[: len(inherited)] != inherited or not all(text.strip().startswith(LIMITS) for text in added):
+        return False
+    return _parse_limits(added) == limits
+
+
+def _list_code_changes(
+    extension: RunStatus, original: RunStatus, experiment: Experiment, code: RunCode | None
+) -> list[str]:
+    """Return how the code that a new extension of ``original`` would run differs from ``extension``'s."""
+    changes = find_script_changes(extension.manifest, experiment.arms)
+    planned = code or read_run_code(original.folder, original.manifest)
+    used = read_run_code(extension.folder, extension.manifest)
+    if planned is None or used is None:  # A run without copies uses the current files.
+        return changes + find_changed_modules(extension.manifest, find_user_modules(experiment.arms))
+    if names := planned.list_differences(used.stored, experiment.arms):
+        changes.append(f"it has another version of {join_with_and(names)}")
+    return changes
 
 
 def _extend_jobs(

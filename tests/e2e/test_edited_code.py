@@ -264,6 +264,11 @@ def test_the_current_code_is_used_on_request() -> None:
     first = read_resumed_round(run)
     assert read_totals(run) == [first + 100 * (10 - first), 10]
     assert "seed 2 used version 1 from round 0." in read_warnings(run)
+    write_step("5")
+    longer = extend(run, 11)
+    edited = extend(run, 11, current_code=True)
+    assert edited != longer
+    assert [extend(run, 11), extend(run, 11, current_code=True)] == [longer, edited]
     Path("edited_method.py").unlink()
     Path("factor.json").unlink()
     STEP.unlink()

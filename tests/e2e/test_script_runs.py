@@ -137,6 +137,20 @@ def test_a_continued_run_keeps_its_settings_and_names_changes(
 
 
 @pytest.mark.slow
+def test_a_script_gets_its_extension_again_unless_it_has_changed(
+    script: dict[str, Any], capfd: pytest.CaptureFixture[str]
+) -> None:
+    options = {"resume": start(script["Mine"]).folder, "set": {"run.max_rounds": 5}}
+    longer = start(script["Mine"], **options).folder
+    assert start(script["Mine"], **options).folder == longer
+    script["args"]["scale"] = 2.0
+    changed = start(script["Mine"], **options).folder
+    assert changed != longer
+    assert "same limit, but is not continued: the script has changed args.scale" in capfd.readouterr().err
+    assert start(script["Mine"], **options).folder == changed
+
+
+@pytest.mark.slow
 def test_a_continued_run_keeps_both_versions_of_a_module_of_the_script(
     script: dict[str, Any], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -147,6 +161,9 @@ def test_a_continued_run_keeps_both_versions_of_a_module_of_the_script(
         first = start(script["Mine"]).folder
         (tmp_path / "script_helper.py").write_text("VALUE = 22")
         longer = start(script["Mine"], resume=first, set={"run.max_rounds": 5}).folder
+        assert start(script["Mine"], resume=first, set={"run.max_rounds": 5}).folder == longer
+        (tmp_path / "script_helper.py").write_text("VALUE = 333")
+        assert start(script["Mine"], resume=first, set={"run.max_rounds": 5}).folder != longer
     assert "continues with your edits of script_helper.py" in capfd.readouterr().err
     copies = sorted(longer.glob("files/code*/script_helper.py"))
     assert [copy.read_text() for copy in copies] == ["VALUE = 1", "VALUE = 22"]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Interrupted
 from decentral.launch.cli import app
 from decentral.launch.plan.study import load_study_file
 from decentral.launch.run_folder.folder import JobFolder, RunFolder
@@ -92,6 +92,23 @@ def test_a_job_without_a_suitable_checkpoint_starts_again(override: str, reason:
     longer, notes = extend(run_with(tmp_path, "run.time_limit_s=12", override), "run.time_limit_s=20")
     assert any(note.startswith(f"async seed 1 starts again from round 0, because {reason}") for note in notes)
     assert read_results(longer) == read_results(run_with(tmp_path / "plain", "run.time_limit_s=20", override))
+
+
+@pytest.mark.slow
+def test_a_repeated_extension_continues_its_folder(tmp_path: Path) -> None:
+    run = run_with(tmp_path, "run.time_limit_s=12")
+    options = RunOptions(run.parent, ("decentral",), report=False, on_start=lambda _: False)
+    with pytest.raises(Interrupted) as caught:
+        extend_run(run, ["run.time_limit_s=20"], options, SilentDisplay())
+    longer, notes = extend(run, "run.time_limit_s=20.0")
+    assert longer == caught.value.run_folder
+    assert sum("resuming from checkpoint" in note for note in notes) == 2
+    assert read_results(longer) == read_results(run_with(tmp_path / "plain", "run.time_limit_s=20"))
+    assert extend(run, "run.time_limit_s=14")[0] != longer
+    moved = run.parent.rename(tmp_path / "moved")
+    before = read_files(moved)
+    assert extend(moved / run.name, "run.time_limit_s=20")[0] == moved / longer.name
+    assert read_files(moved) == before
 
 
 def test_everything_but_a_later_limit_is_refused_by_name(tmp_path: Path) -> None:
