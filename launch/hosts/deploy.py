@@ -11,7 +11,7 @@ Each host gets up to three folders of software:
 Each entry of the key ``files`` gets a folder too, and so does a built-in dataset that the host lacks.
 
 Each folder is named after a hash of its content, so a second run has nothing to copy. An interrupted copy is
-completed by the next run.
+completed by the next run. The copy for ``--send-data`` is updated in place (see ``host/sent_data.py``).
 
 The launcher's compiled packages do not work on a host with another platform or Python version, for example if
 the launcher is a Mac. Then pip installs the same versions on the host. If pip fails there, as on a host
@@ -20,7 +20,9 @@ without internet access, the launcher downloads the packages for the host's plat
 
 from __future__ import annotations
 
+import hashlib
 import json
+import os
 import platform
 import posixpath
 import re
@@ -35,7 +37,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
+from itertools import chain, count
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
@@ -45,6 +47,7 @@ from decentral.data.storage import DATASETS_VARIABLE
 from decentral.errors import PreflightError, join_with_and
 from decentral.files.atomic_write import DISK_FULL
 from decentral.host.file_checks import absolute_path, count_missing_bytes, folder_identity
+from decentral.host.sent_data import SENT_DATA_PREFIX
 from decentral.launch.hosts import remote
 from decentral.launch.hosts.datasets import Dataset
 from decentral.launch.hosts.hosts import Host, HostKind
@@ -61,7 +64,6 @@ from decentral.launch.hosts.packages import (
 )
 from decentral.launch.hosts.software import (
     CHECK,
-    SENT_DATA_FOLDER,
     Software,
     find_version_mismatches,
     list_data_folders,
@@ -109,6 +111,7 @@ class HostPaths:
             ``python`` already has them.
         datasets: the folder that contains each built-in dataset of the run, by the dataset's name.
         working_folder: the working folder of the jobs, or None for the home folder.
+        sends_data: whether ``data`` is a copy of the launcher's data folder.
     """
 
     python: str
@@ -122,6 +125,7 @@ class HostPaths:
     extras: str | None = None
     datasets: Mapping[str, str] = field(default_factory=dict)
     working_folder: str | None = None
+    sends_data: bool = False
 
     @property
     def deployed_folders(self) -> list[str]:
@@ -132,6 +136,8 @@ class HostPaths:
     def used_folders(self) -> list[str]:
         """The copies that a run needs, which must not be deleted as unused."""
         copies = [path for path in self.datasets.values() if path.startswith(f"{self.folder}/dataset-")]
+        if self.sends_data and self.data is not None:
+            copies.append(self.data)
         return [*self.deployed_folders, *copies]
 
     @property
@@ -250,6 +256,7 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
         extras_folder,
         datasets,
         working_folder,
+        bool(data_copy),
     )
     refusals, warnings = find_missing_files(host, facts, software.user_modules, data, copied=copied)
     problems += refusals
@@ -314,12 +321,38 @@ def _plan_data(
 ) -> tuple[str | None, dict[str, tuple[str, Files]]]:
     """Return the folder of the datasets on ``host`` or None, and the copy that fills it if one is needed."""
     if host.data is None and software.data_source is not None:
-        source, target = str(software.data_source.resolve()), f"{facts['folder']}/{SENT_DATA_FOLDER}"
+        source = str(software.data_source.resolve())
         if facts["source"] is not None and facts["source"] == folder_identity(source):
             return source, {}
+        try:
+            target = f"{facts['folder']}/{_choose_data_copy(source, software.data_version, facts)}"
+        except OSError as error:
+            raise remote.Unreachable(_describe_read_failure(DATASETS, error)) from error
         return target, {DATASETS: (target, {str(software.data_source): None})}
     candidates = (host.data, *list_data_folders(host))
     return next((facts["data"][name] for name in candidates if name in facts["data"]), None), {}
+
+
+def _choose_data_copy(source: str, version: str, facts: Mapping[str, Any]) -> str:
+    """Return the name of a host's copy of the data folder ``source``, whose files now have ``version``."""
+    # The inode distinguishes the folders that have the same path on two launchers.
+    identity = ascii((source, os.stat(source).st_ino))
+    first = SENT_DATA_PREFIX + hashlib.sha256(identity.encode()).hexdigest()[:8]
+    in_use: Mapping[str, Sequence[str]] = facts["data_in_use"]
+    for name, versions in in_use.items():
+        if name.startswith(first) and set(versions) == {version}:
+            return name
+    names = chain([first], (f"{first}-{number}" for number in count(2)))
+    return next(name for name in names if not in_use.get(name) and name not in facts["not_owned"])
+
+
+def _describe_sent_data(paths: HostPaths, software: Software) -> tuple[str | None, str] | None:
+    """Return the folder and the version of a host's copy of the data folder, or None if it has no copy."""
+    return (paths.data, software.data_version) if paths.sends_data else None
+
+
+def _describe_read_failure(label: str, error: OSError) -> str:
+    return f"copying {label} failed: cannot read {error.filename} on this machine: {error.strerror}"
 
 
 def _plan_datasets(
@@ -522,7 +555,14 @@ class RemoteStarter(remote.LocalStarter):
             connection, paths = self._connections[host.name], plans[host.name].paths
             # The working folder of a copy may have no files.
             empty = [paths.working_folder] if paths.code_is_copied and paths.working_folder else []
-            connection.ask("use", folder=paths.folder, used=paths.used_folders, fill=False, create=empty)
+            connection.ask(
+                "use",
+                folder=paths.folder,
+                used=paths.used_folders,
+                fill=False,
+                create=empty,
+                sent_data=_describe_sent_data(paths, self._software),
+            )
             environment = self._kind.select_variables(host) | remote.ENVIRONMENT | paths.environment
             program = f"{paths.code}/{remote.AGENT}"
             connection.ask("become", program=program, environment=environment, folder=paths.working_folder)
@@ -661,6 +701,7 @@ class _Deployment:
             used=paths.used_folders,
             fill=True,
             targets=targets,
+            sent_data=_describe_sent_data(paths, self.software),
             private=[target for label, (target, _) in self.plan.copies.items() if label in private],
         )
         if answer["locked"]:
@@ -714,8 +755,7 @@ class _Deployment:
                 self.connection, files, target, by_content=by_content, report_bytes=report_bytes
             )
         except OSError as error:
-            reason = f"cannot read {error.filename} on this machine: {error.strerror}"
-            raise remote.Unreachable(f"copying {label} failed: {reason}") from error
+            raise remote.Unreachable(_describe_read_failure(label, error)) from error
         except remote.Absent as error:
             raise remote.Absent(f"copying {label} failed: {error}", error.reason) from error
         except remote.Unreachable as error:

@@ -58,11 +58,12 @@ from decentral.host.ownership import (
     remove_if_owned,
 )
 from decentral.host.permissions import check_permissions
+from decentral.host.sent_data import SENT_DATA_PREFIX, check_copy, hold_copy, list_versions_in_use
 
 ANSWER_PREFIX = "decentral-probe "
 """The prefix of every answer. It distinguishes answers from the text that a login shell may print."""
 KEEP_UNUSED_S = 30 * 86400
-"""Copied code, packages and built-in datasets are deleted after they have not been used for this long."""
+"""Copied code, packages and datasets are deleted after they have not been used for this long."""
 
 
 _PARTIAL_PREFIX = ".decentral-partial-"
@@ -128,6 +129,9 @@ def look(request: dict[str, Any]) -> dict[str, Any]:
         "has_code": has_code({f"{folder}/{request['code_name']}": chain(*request["files"].values())}),
         "environments": [path.name for path in copies if os.path.exists(path / READY_FILE)],
         "not_owned": [path.name for path in copies if not can_claim(path)],
+        "data_in_use": {
+            path.name: list_versions_in_use(path) for path in copies if path.name.startswith(SENT_DATA_PREFIX)
+        },
         "cpu_index": _has_cpu_index(),
         "data": data,
         "missing_data": {
@@ -153,7 +157,8 @@ def _find_dataset(folders: Sequence[str], copy: str, parts: Sequence[Sequence[An
 def _list_copies(folder: str) -> list[Path]:
     """Return the paths in ``folder`` that are named like the copies of a run, whoever created them."""
     names = os.listdir(folder) if os.path.isdir(folder) and os.access(folder, os.R_OK) else []
-    return [Path(folder, name) for name in names if name.startswith(("code-", "env-", "dataset-"))]
+    prefixes = "code-", "env-", "dataset-", SENT_DATA_PREFIX
+    return [Path(folder, name) for name in names if name.startswith(prefixes)]
 
 
 def _has_cpu_index() -> bool:
@@ -204,6 +209,8 @@ def use(request: dict[str, Any]) -> dict[str, Any]:
     * ``targets``: the folders that are about to be filled, if any. See ``claim_folder``.
     * ``private``: the ``targets`` that get the user's own files, and that other users must not enter.
     * ``create``: further folders to create inside the copies.
+    * ``sent_data``: the folder and the version of the copy for ``--send-data``, if any. Without ``fill``,
+      this process holds that copy until it ends.
 
     Returns:
         A dictionary whose key ``locked`` says whether ``folder`` was locked. Some file systems have no locks.
@@ -219,6 +226,9 @@ def use(request: dict[str, Any]) -> dict[str, Any]:
         with suppress(OSError):
             fcntl.flock(lock, fcntl.LOCK_EX)
             locked = True
+    if request.get("sent_data"):
+        copy, version = request["sent_data"]
+        (check_copy if request["fill"] else hold_copy)(copy, version)
     for target in request.get("targets", ()):
         claim_folder(target)
         if locked:  # otherwise, another run may still be writing these files
@@ -256,8 +266,11 @@ def prune(request: dict[str, Any]) -> dict[str, Any]:
     """Delete everything in the copy ``request["folder"]`` that is not in ``request["kept"]``.
 
     ``kept`` maps each relative path to its file type. A ``use`` request must have claimed the folder.
+    Nothing is deleted while a run uses the copy, because its jobs may have written files there.
     """
     folder, kept = request["folder"], request["kept"] | {OWNER_FILE: stat.S_IFREG}
+    if list_versions_in_use(folder):
+        return {}
     for parent, folders, files in os.walk(folder, topdown=False) if is_owned(folder) else ():
         for path in (os.path.join(parent, name) for name in (*files, *folders)):
             if kept.get(os.path.relpath(path, folder)) != (kind := stat.S_IFMT(os.lstat(path).st_mode)):

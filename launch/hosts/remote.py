@@ -21,7 +21,16 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from itertools import compress
 from typing import IO, Any, BinaryIO
 
-from decentral.host import addresses, cgroups, facts, file_checks, link_speed, ownership, permissions
+from decentral.host import (
+    addresses,
+    cgroups,
+    facts,
+    file_checks,
+    link_speed,
+    ownership,
+    permissions,
+    sent_data,
+)
 from decentral.host.file_checks import absolute_path
 from decentral.installed import LINKED_PARENT
 from decentral.launch.hosts import probe
@@ -224,7 +233,17 @@ _RUN_PROBE = "'decentral agent'; import sys; exec(compile(sys.stdin.buffer.read(
 
 The first string labels the process in ``ps``.
 """
-_PROBE_MODULES = (cgroups, facts, addresses, permissions, ownership, file_checks, link_speed, probe)
+_PROBE_MODULES = (
+    cgroups,
+    facts,
+    addresses,
+    permissions,
+    ownership,
+    file_checks,
+    link_speed,
+    sent_data,
+    probe,
+)
 """The modules that are sent to a host. Each may import those before it."""
 _LOAD_PROBE = """
 import sys, types

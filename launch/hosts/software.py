@@ -33,6 +33,7 @@ from decentral.launch.hosts.packages import (
     resolve_dependencies,
     total_file_bytes,
 )
+from decentral.launch.hosts.transfer import hash_folder_listing
 from decentral.launch.user_code.file_sets import FileSet, list_module_files
 from decentral.launch.user_code.user_modules import NO_USER_MODULES, UserModules
 
@@ -67,6 +68,11 @@ class Software:
         """The named files and folders. Each has its own copy on a host, to which the code's copy links."""
         modules = self.user_modules
         return tuple(_describe_file_set(each, modules.find_place(each.path)) for each in modules.file_sets)
+
+    @cached_property
+    def data_version(self) -> str:
+        """A hash that changes with the files in ``data_source``."""
+        return hash_folder_listing(str(self.data_source))
 
     @cached_property
     def required(self) -> list[Requirement]:
@@ -208,7 +214,7 @@ class Software:
             "source": None if self.data_source is None or host.data else str(self.data_source.resolve()),
             "datasets": {
                 dataset.name: {
-                    "folders": [*data_folders, f"{folder}/{SENT_DATA_FOLDER}", str(dataset.root)],
+                    "folders": [*data_folders, str(dataset.root)],
                     "copy": f"{folder}/{dataset.copy_name}",
                     "parts": dataset.parts,
                 }
@@ -269,10 +275,6 @@ _LAUNCHER_ONLY_FOLDERS = ("decentral/docs/", "decentral/results/")
 
 DEFAULT_DATA_FOLDER = "~/.local/share/decentral"
 """The default folder of datasets. It must match decentral/data/storage.py."""
-
-
-SENT_DATA_FOLDER = "decentral-data"
-"""The subfolder of a host's folder that ``--send-data`` fills."""
 
 
 def list_data_folders(host: Host) -> list[str]:

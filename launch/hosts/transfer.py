@@ -7,6 +7,7 @@ versions of rsync refuse or ignore options that decentral would need.
 from __future__ import annotations
 
 import errno
+import hashlib
 import os
 import stat
 import time
@@ -42,8 +43,8 @@ def copy_files(
 
     A file on the host is replaced if its size or modification time differs. With ``by_content``, the content
     is compared instead. Symbolic links are followed, except for relative links that stay inside a folder that
-    is copied whole. Such a copy also loses the files that the folder no longer has. During a long copy,
-    ``report_bytes`` is regularly called with the bytes sent so far.
+    is copied whole. Such a copy also loses the files that the folder no longer has, unless a run is using
+    it. During a long copy, ``report_bytes`` is regularly called with the bytes sent so far.
 
     Raises:
         OSError: a file on the launcher cannot be read.
@@ -73,6 +74,19 @@ def copy_files(
                 content = map(count, _read_files(root, different))
                 connection.ask("receive", _TIMEOUT_S, content, folder=target, files=different)
     return sent_bytes
+
+
+def hash_folder_listing(root: str) -> str:
+    """Return a hash that changes whenever a whole copy of the folder ``root`` would change.
+
+    Raises:
+        OSError: the folder cannot be listed.
+    """
+    digest = hashlib.sha256()
+    for entry in _walk(root):
+        mtime_ns = 0 if stat.S_ISDIR(entry.mode) else entry.mtime_ns
+        digest.update(ascii(entry._replace(mtime_ns=mtime_ns)).encode())
+    return digest.hexdigest()[:16]
 
 
 def link_files(connection: ProbeConnection, links: Mapping[str, str], target: str) -> None:

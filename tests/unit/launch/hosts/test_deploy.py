@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import threading
 import time
 import zipfile
-from contextlib import closing
+from contextlib import ExitStack, closing
 from importlib.metadata import version
 from pathlib import Path
 
@@ -17,7 +18,9 @@ import numpy as np
 import pytest
 
 from decentral.errors import PreflightError
-from decentral.host.ownership import claim_folder
+from decentral.host.file_checks import list_visible
+from decentral.host.ownership import OWNER_FILE, claim_folder
+from decentral.host.sent_data import check_copy
 from decentral.launch.executors.cluster import ClusterExecutor
 from decentral.launch.hosts import probe
 from decentral.launch.hosts.deploy import HostPaths, RemoteStarter
@@ -346,7 +349,8 @@ class TestData:
     ) -> None:
         host = lab.host("h1")
         (place,) = lab.deploy(host, send=data)
-        assert place.data == place.environment["DECENTRAL_DATA"] == f"{place.folder}/decentral-data"
+        assert place.data == place.environment["DECENTRAL_DATA"]
+        assert str(place.data).startswith(f"{place.folder}/decentral-data-")
         assert lab.messages[-1] == f"host h1: 3 MiB of datasets copied to {place.data}"
         inode = os.stat(f"{place.data}/set a/one").st_ino
         (data / "two").write_text("changed")
@@ -363,7 +367,8 @@ class TestData:
         (data / "set a" / "one").unlink()
         (data / "set a").rmdir()
         lab.deploy(host, send=data)
-        assert sorted(os.listdir(str(place.data))) == [".decentral-owned", "round", "two"]
+        assert list_visible(str(place.data)) == ["round", "two"]
+        assert len(os.listdir(str(place.data))) == 4  # with the mark of ownership and the last run's lock
         assert Path(f"{place.data}/two").read_text() == "CHANGED"
         assert lab.deploy(host)[0].data is None
         assert lab.messages == []
@@ -371,16 +376,49 @@ class TestData:
     @pytest.mark.slow
     def test_the_users_data_on_the_host_is_never_replaced(self, lab: Lab, data: Path) -> None:
         host = lab.host("h1", folder="~", python=sys.executable)
-        folder = lab.path / "h1" / "decentral-data"
-        folder.mkdir()
+        folder = Path(str(lab.deploy(host, send=data)[0].data))
+        shutil.rmtree(folder / "set a")
+        for path in [folder / "round", folder / OWNER_FILE, *folder.glob(".decentral-used-*")]:
+            path.unlink()
         (folder / "two").write_text("mine")
-        with pytest.raises(PreflightError, match="decentral-data: decentral did not create this folder"):
-            lab.deploy(host, send=data)
+        assert lab.deploy(host, send=data)[0].data == f"{folder}-2"
         folder = folder.rename(folder.with_name("data"))
         assert lab.deploy(host)[0].data == str(folder)
         (place,) = lab.deploy(host, send=data)
         assert Path(f"{place.data}/two").read_text() == "two"
         assert {path.name: path.read_text() for path in folder.iterdir()} == {"two": "mine"}
+
+    @pytest.mark.slow
+    def test_simultaneous_runs_keep_their_data(self, lab: Lab, data: Path, tmp_path: Path) -> None:
+        host = lab.host("h1", python=sys.executable)
+        (other := tmp_path / "other").mkdir()
+        (other / "two").write_text("other")
+        with ExitStack() as running:
+
+            def start(source: Path) -> Path:
+                starter = RemoteStarter(Ssh(), Software(root=lab.checkout, data_source=source))
+                places = running.enter_context(starter.prepare([host], lab.messages.append, lambda: None))
+                return Path(str(places["h1"].data))
+
+            first = start(data)
+            (first / "written by a job").touch()
+            assert start(data) == first
+            second = start(other)
+            (data / "two").write_text("edited")
+            shutil.rmtree(data / "set a")
+            third = start(data)
+            assert [(copy / "two").read_text() for copy in (first, second, third)] == [
+                "two",
+                "other",
+                "edited",
+            ]
+            assert list_visible(first) == ["round", "set a", "two", "written by a job"]
+            assert list_visible(third) == ["round", "two"]
+            # A launcher may have chosen its copy just before another run has started with it.
+            with pytest.raises(OSError, match="another run has just started"):
+                check_copy(str(first), "another version")
+        assert lab.deploy(host, send=data)[0].data == str(first)
+        assert list_visible(first) == ["round", "two"]
 
     def test_nothing_is_copied_to_hosts_with_a_shared_or_custom_data_folder(
         self, tmp_path: Path, checkout: Path, data: Path, monkeypatch: pytest.MonkeyPatch
