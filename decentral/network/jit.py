@@ -89,7 +89,7 @@ def _compile(modules: Sequence[ModuleType], signatures: Mapping[Any, tuple[Any, 
 def _serialize(results: Sequence[Any]) -> bytes:
     from numba.core.serialize import dumps
 
-    return bytes(dumps([result._reduce() for result in results]))
+    return bytes(dumps([result._reduce() for result in results]))  # type: ignore[no-untyped-call]
 
 
 def _deserialize(content: bytes) -> list[Any]:
@@ -99,7 +99,8 @@ def _deserialize(content: bytes) -> list[Any]:
 
     context = cpu_target.target_context
     context.refresh()
-    return [CompileResult._rebuild(context, *fields) for fields in pickle.loads(content)]
+    rebuild: Any = CompileResult._rebuild
+    return [rebuild(context, *fields) for fields in pickle.loads(content)]
 
 
 def _locate_entry(modules: Sequence[ModuleType], signatures: Mapping[Any, tuple[Any, ...]]) -> Path | None:
