@@ -201,6 +201,10 @@ class Message(NamedTuple):
         return (values.size - self.control_words) * value_bytes + 4 * self.control_words
 
 
+Outgoing: TypeAlias = tuple[int, Message]
+"""A (destination, message) pair."""
+
+
 def get_slot(message: Message) -> int:
     """Return the number that ``message`` shares with the older messages that it may replace in a queue."""
     return message.fragment + CONTROL_SLOTS if message.kind is _CONTROL else message.fragment

@@ -8,9 +8,9 @@ from typing import Annotated, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Le
 
+from decentral.messages import Outgoing
 from decentral.mixing import age_weight, limited_age_weight, weighted
 from decentral.node import Node
-from decentral.node.communicator import Outgoing
 from decentral.topology.graphs import Topology, fixed_neighbors
 
 

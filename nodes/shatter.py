@@ -10,10 +10,9 @@ from typing import ClassVar
 import numpy as np
 
 from decentral.errors import ConfigError
-from decentral.messages import Message
+from decentral.messages import Message, Outgoing
 from decentral.mixing import Fragmenter, average
 from decentral.node import Node
-from decentral.node.communicator import Outgoing
 from decentral.node.queues import Key
 from decentral.topology.graphs import VirtualTopology
 

@@ -16,8 +16,8 @@ from select import select
 from typing import Any, Protocol
 
 from decentral.errors import CheckpointError, Interrupted, RunFailed
-from decentral.messages import CONTROL_SLOTS, Message, MessageInfo
-from decentral.node.communicator import Incoming, Outgoing, TimekeeperClient
+from decentral.messages import CONTROL_SLOTS, Message, MessageInfo, Outgoing
+from decentral.node.communicator import Incoming, TimekeeperClient
 from decentral.node.timekeeper_protocol import (
     AdvanceRequest,
     ScoreReport,

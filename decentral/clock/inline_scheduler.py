@@ -17,8 +17,8 @@ from greenlet import getcurrent, greenlet
 
 from decentral.clock.timekeeper import Timekeeper
 from decentral.errors import Deadlock, Interrupted
-from decentral.messages import BatchNumbers, Kind, Message, group_into_batches, header_bytes
-from decentral.node.communicator import Incoming, Outgoing
+from decentral.messages import BatchNumbers, Kind, Message, Outgoing, group_into_batches, header_bytes
+from decentral.node.communicator import Incoming
 from decentral.node.timekeeper_protocol import AdvanceRequest, ScoreReport, TimekeeperMessage
 from decentral.state import Stateful
 

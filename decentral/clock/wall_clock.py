@@ -20,9 +20,9 @@ import numpy as np
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.clock.timekeeper import Timekeeper
 from decentral.files.event_log import Value
-from decentral.messages import ANY_TAG, Delays, Message, MessageInfo, QueueRule, Role
+from decentral.messages import ANY_TAG, Delays, Message, MessageInfo, Outgoing, QueueRule, Role
 from decentral.network.links import Arrival, Links
-from decentral.node.communicator import Communicator, Outgoing
+from decentral.node.communicator import Communicator
 from decentral.node.timekeeper_protocol import (
     COMPUTING,
     AdvanceGrant,

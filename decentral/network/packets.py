@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import mmap
 from collections.abc import Mapping
 from dataclasses import astuple
 from functools import cache
@@ -23,8 +24,6 @@ from decentral.state import Stateful
 
 _GROWING = ("connections", "parcels", "bursts", "events")
 _INITIAL_ROWS = 64
-_GROWTH = 1.25
-"""A table grows slowly, so that a connection takes little more than its own row."""
 
 
 @cache
@@ -64,7 +63,6 @@ class PacketFlows(Stateful):
         self._fill_slots = (code or packet_tables).fill_slots
         self._n = model.n
         self._key = model.seeds.integer("network/packets").to_bytes(8, "little") if settings.loss else None
-        self._sending: dict[int, Flow] = {}
         self._unreceived: dict[int, Flow] = {}
         self._next_ns = INFINITE_NS
 
@@ -95,7 +93,7 @@ class PacketFlows(Stateful):
         if self._key is not None:
             digest = hashlib.blake2b(b"%d" % (flow.sender * self._n + receiver), key=self._key, digest_size=8)
             seed = divmod(int.from_bytes(digest.digest()), 2**32)
-        self._sending[flow.order] = self._unreceived[flow.order] = flow
+        self._unreceived[flow.order] = flow
         message = flow.sender, receiver, flow.order, int(flow.remaining) // 8
         self._next_ns, is_full = self._loop.add(self._tables, now_ns, message, seed)
         if is_full:
@@ -113,17 +111,17 @@ class PacketFlows(Stateful):
                 missing byte has passed the receiver's downlink.
         """
         now_ns, self._next_ns, ended, count, is_full = self._loop.run(self._tables, until_ns)
+        sent = self._unreceived.get(ended)
         received = []
         for position in range(count):
             if (flow := self._unreceived.pop(self._tables.delivered.item(position), None)) is not None:
                 received.append(flow)
         if is_full:
             self._grow()
-        return now_ns, self._sending.pop(ended, None), received
+        return now_ns, sent, received
 
     def abort(self, now_ns: int, flow: Flow) -> None:
         """Send no further bytes of ``flow``. The receiver discards those that are already in the stream."""
-        self._sending.pop(flow.order, None)
         if self._unreceived.pop(flow.order, None) is not None:
             self._loop.abort(self._tables, flow.sender, flow.item.destination, flow.order)
 
@@ -202,7 +200,7 @@ class PacketFlows(Stateful):
             needed = int(getattr(tables.counters[0], name)) + SPARE_ROWS
             needed += spare if name in ("bursts", "events") else 0
             if needed > len(table):
-                grown[name] = self._extend(name, table, int(_GROWTH * needed))
+                grown[name] = self._extend(name, table, 2 * needed)
         tables = tables._replace(**grown)
         if len(tables.delivered) < len(tables.parcels):
             tables = tables._replace(delivered=np.zeros(len(tables.parcels), np.int64))
@@ -215,7 +213,9 @@ class PacketFlows(Stateful):
     def _extend(self, name: str, table: Any, rows: int) -> Any:
         if not self._is_compiled:
             return table + [RECORDS[name]() for _ in range(rows - len(table))]
-        array = np.zeros(rows, DTYPES[name])
+        # Unlike malloc's memory, unused rows take none, and an old table returns its memory to the system.
+        memory = mmap.mmap(-1, rows * DTYPES[name].itemsize, access=mmap.ACCESS_COPY)
+        array = np.frombuffer(memory, DTYPES[name])
         array.view(np.uint8)[: table.nbytes] = np.asarray(table).view(np.uint8)  # Fields copy slowly.
         return self._to_table(name, array)
 
@@ -224,7 +224,7 @@ class PacketFlows(Stateful):
     def state(self) -> dict[str, Any]:
         """Return the used rows of each table by field, and the transfers."""
         counters = self._tables.counters[0]
-        state: dict[str, Any] = {"sending": {**self._sending}, "unreceived": {**self._unreceived}}
+        state: dict[str, Any] = {"unreceived": {**self._unreceived}}
         for name, dtype in DTYPES.items():
             rows = self._to_array(name, getattr(counters, name) if name in _GROWING else None)
             state[name] = {field: rows[field].copy() for field in dtype.names or ()}
@@ -246,7 +246,6 @@ class PacketFlows(Stateful):
                 rows[field] = values
             tables[name] = self._to_table(name, rows)
         self._tables = self._tables._replace(**tables, slots=(), delivered=())
-        self._sending = {**state["sending"]}
         self._unreceived = {**state["unreceived"]}
         self._grow()
         self._find_next_event()

@@ -114,6 +114,8 @@ class SendQueue:
 
     def _remove(self, rank: int) -> MessageInfo:
         item = self._items.pop(rank)
+        if not self._items:
+            self._items.clear()  # This frees the dictionary's table.
         if self._latest and self._latest.get((item.destination, item.fragment)) == rank:
             del self._latest[item.destination, item.fragment]
         return item

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from decentral.network.packet_records import DTYPES, LEFT, NONE
+from decentral.network.packet_records import DTYPES, NONE
 
 
 class Parcel:
@@ -43,14 +43,12 @@ def convert_objects(stored: Mapping[str, Any]) -> dict[str, Any]:
     rows: dict[str, list[dict[str, Any]]] = {"connections": [], "parcels": [], "bursts": [], "events": []}
     connection_rows = {id(each): row for row, each in enumerate(stored["_connections"].values())}
     parcel_rows: dict[int, int] = {}
-    sending, unreceived = {}, {}
+    unreceived = {}
 
     def add_parcel(parcel: Any) -> int:
         flow = parcel.flow
         if flow is not None:
             unreceived[flow.order] = flow
-            if parcel.unsent:
-                sending[flow.order] = flow
         rows["parcels"].append(_read_slots(parcel) | {"ticket": 0 if flow is None else flow.order})
         parcel_rows[id(parcel)] = len(rows["parcels"]) - 1
         return parcel_rows[id(parcel)]
@@ -79,8 +77,6 @@ def convert_objects(stored: Mapping[str, Any]) -> dict[str, Any]:
         rows["connections"].append(row)
     for at_ns, order, kind, connection, burst in stored["_events"]:  # Their order is that of a heap.
         rows["events"].append({"at_ns": at_ns, "order": order, "burst": add_burst(burst, connection, kind)})
-        if kind == LEFT and burst.is_last and (flow := burst.parcel.flow) is not None:
-            sending[flow.order] = flow
 
     state: dict[str, Any] = {
         name: {field: [row[field] for row in table] for field in DTYPES[name].names or ()}
@@ -88,7 +84,7 @@ def convert_objects(stored: Mapping[str, Any]) -> dict[str, Any]:
     }
     state["counters"] = {"order": stored["_order"], **{name: len(table) for name, table in rows.items()}}
     state["links"] = {"up_free_ns": stored["_up_free_ns"], "down_free_ns": stored["_down_free_ns"]}
-    return state | {"sending": sending, "unreceived": unreceived}
+    return state | {"unreceived": unreceived}
 
 
 def _read_slots(stored: Any) -> dict[str, Any]:

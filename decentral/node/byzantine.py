@@ -15,9 +15,9 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from decentral import AnyArray
-from decentral.messages import Kind, Message
+from decentral.messages import Kind, Message, Outgoing
 from decentral.mixing import Aggregator
-from decentral.node.communicator import Communicator, Outgoing, Server
+from decentral.node.communicator import Communicator, Server
 from decentral.seeding import Seeds
 
 Attack: TypeAlias = Callable[[Message], AnyArray]

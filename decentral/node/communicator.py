@@ -31,13 +31,12 @@ time. While it waits, it keeps pushing the payloads and answering the requests t
 from __future__ import annotations
 
 import time
-from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from itertools import takewhile
 from math import inf
 from operator import attrgetter, index
-from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
+from typing import ClassVar, Protocol, TypeAlias, TypeVar
 
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import RunFailed
@@ -46,9 +45,9 @@ from decentral.messages import (
     ANY_TAG,
     LIKE_PING,
     AnswerForm,
-    Kind,
     Message,
     MessageInfo,
+    Outgoing,
     QueueRule,
     Role,
     Served,
@@ -56,6 +55,7 @@ from decentral.messages import (
     get_slot,
 )
 from decentral.node.message_ages import MessageAges
+from decentral.node.payload_buffers import ReceiveBuffer, SendBuffer
 from decentral.node.timekeeper_protocol import (
     BUSY,
     COMPUTING,
@@ -72,8 +72,6 @@ from decentral.node.timekeeper_protocol import (
 from decentral.state import Stateful
 from decentral.training.interfaces import Poll, Scores
 
-Outgoing: TypeAlias = tuple[int, Message]
-"""A (destination, message) pair."""
 Server: TypeAlias = Callable[[int, Message | None], Message]
 """A function that returns the answer to a request. It gets the requester, and the request or None for a ping.
 """
@@ -166,157 +164,6 @@ class TimekeeperClient(Protocol):
         Return whether ``fd`` is readable. With ``payloads=False``, a payload from another node does not have
         to end the wait.
         """
-
-
-# The buffers that hold payloads at the two ends of an emulated link, only for as long as they are needed.
-
-
-REQUEST_KINDS = (Kind.REQUEST, Kind.MODEL_REQUEST)
-
-
-class SendBuffer(Stateful):
-    """The payloads that a sender keeps until their transfers start on the emulated network.
-
-    Some transfers never start, because the message is replaced in the send queue or lost. The timekeeper does
-    not report this, so the buffer must find such payloads itself. Messages with the same destination,
-    fragment and kind always start in the order of their sequence numbers. When one of them starts, the buffer
-    can therefore delete all earlier ones.
-    """
-
-    NOT_SAVED: ClassVar[str] = "_last _previous _flushed_before"
-    NO_LONGER_SAVED: ClassVar[str] = "_order"
-
-    def __init__(self) -> None:
-        self._entries: dict[int, Outgoing] = {}
-        # The messages with the same destination, fragment and kind form a chain, which starts at the newest.
-        self._last: dict[tuple[int, int, Kind], int] = {}
-        self._previous: dict[int, int] = {}
-        self._flushed_before = 0
-
-    def __contains__(self, sequence: object) -> bool:
-        """Return whether the buffer still holds the payload of the message number ``sequence``."""
-        return sequence in self._entries
-
-    def restore(self, state: Mapping[str, Any]) -> None:
-        super().restore(state)
-        self._refill([*self._entries.items()])
-
-    def put(self, sequence: int, entry: Outgoing) -> None:
-        """Store the message number ``sequence`` until its transfer starts.
-
-        The message itself needs no number yet, so the entries for all its receivers can share it.
-        """
-        self._entries[sequence] = entry
-        key = _ordering_key(entry)
-        if key in self._last:
-            self._previous[sequence] = self._last[key]
-        self._last[key] = sequence
-
-    def take(self, sequence: int) -> Outgoing | None:
-        """Remove the message number ``sequence`` and return it with that number, or None if it is not here.
-
-        Earlier messages with the same destination, fragment and kind are deleted, because they will never be
-        sent.
-        """
-        entry = self._entries.pop(sequence, None)
-        if entry is None:
-            return None
-        key = _ordering_key(entry)
-        if self._last[key] == sequence:
-            del self._last[key]
-        earlier = sequence
-        while earlier in self._previous:
-            earlier = self._previous.pop(earlier)
-            self._entries.pop(earlier, None)
-        destination, message = entry
-        return destination, message.numbered(sequence)
-
-    def drop_flushed(self, before: int) -> None:
-        """Delete the messages with a sequence number below ``before``, because the send queue was flushed.
-
-        Requests to other nodes are kept, because a flush does not drop them.
-        """
-        if before <= self._flushed_before:
-            return
-        self._flushed_before = before
-        if next(iter(self._entries), before) < before:
-            self._refill(
-                [
-                    (sequence, entry)
-                    for sequence, entry in self._entries.items()
-                    if sequence >= before or entry[1].kind in REQUEST_KINDS
-                ]
-            )
-
-    def _refill(self, entries: Sequence[tuple[int, Outgoing]]) -> None:
-        """Keep only these (sequence, entry) pairs."""
-        self._entries.clear()
-        self._last.clear()
-        self._previous.clear()
-        for sequence, entry in entries:
-            self.put(sequence, entry)
-
-
-def _ordering_key(entry: Outgoing) -> tuple[int, int, Kind]:
-    """Return the (destination, fragment, kind) of a message.
-
-    Messages with the same key are always sent in the order of their sequence numbers.
-    """
-    return entry[0], entry[1].fragment, entry[1].kind
-
-
-class ReceiveBuffer(Stateful):
-    """The payloads that a node has physically received, held until their messages arrive in emulated time."""
-
-    def __init__(self) -> None:
-        self._held: defaultdict[int, dict[int, Message]] = defaultdict(dict)
-        self._closed = False
-
-    def put(self, messages: Iterable[Message]) -> None:
-        """Store received ``messages`` until they arrive in emulated time.
-
-        Once the node has finished its rounds and called ``close``, only requests from other nodes are stored.
-        """
-        for message in messages:
-            if not self._closed or message.kind in REQUEST_KINDS:
-                self._held[message.sender][message.sequence] = message
-
-    def has(self, sender: int, sequence: int) -> bool:
-        """Return whether the payload of the message ``sequence`` from ``sender`` is in the buffer."""
-        return sequence in self._held.get(sender, ())
-
-    def take(self, sender: int, sequence: int) -> Message | None:
-        """Remove and return the payload of a message, or return None if it has not been received yet."""
-        held = self._held.get(sender, {})
-        message = held.pop(sequence, None)
-        if message is not None and not held:
-            del self._held[sender]
-        return message
-
-    def drop_overtaken(self, arrived: Message) -> None:
-        """Delete the older payloads that have the same sender, fragment and kind as ``arrived``.
-
-        Their messages will never arrive. A link failure interrupted their transfers, and newer messages
-        replaced them in the send queue.
-        """
-        held = self._held.get(arrived.sender)
-        if held is None:
-            return
-        key = arrived.fragment, arrived.kind
-        older = takewhile(lambda sequence: sequence < arrived.sequence, held)
-        overtaken = [each for each in older if each >= 0 and (held[each].fragment, held[each].kind) == key]
-        for sequence in overtaken:
-            self.take(arrived.sender, sequence)
-
-    def close(self) -> None:
-        """Drop all stored and future payloads, except for requests from other nodes.
-
-        Call this when the node has finished its rounds. From then on, the node only answers requests.
-        """
-        self._closed = True
-        held, self._held = self._held, defaultdict(dict)
-        for messages in held.values():
-            self.put(messages.values())
 
 
 class FailedPeers(dict[int, int]):
@@ -621,14 +468,14 @@ class Communicator(Stateful):
         if queue == "flush":
             self._flush = (when_ns, self._sequence)
         items, numbered, is_request = [], [], role is Role.REQUEST
+        sizes: dict[int, int] = {}  # Messages of the same size share one integer in memory.
         for destination, message in outgoing:
             sequence = self._sequence
             self._sequence += 1
             tag = -2 - sequence if is_request else message.round
             nbytes = self.payload_bytes(message)
-            receiver = index(
-                destination
-            )  # Logs and msgpack reject the NumPy integers that random choices give.
+            nbytes = sizes.setdefault(nbytes, nbytes)
+            receiver = index(destination)  # Logs and msgpack reject the NumPy integers of random choices.
             items.append(MessageInfo(receiver, nbytes, sequence, tag, get_slot(message), role))
             numbered.append((receiver, message.numbered(sequence)))
         self._puts.append(Enqueue(when_ns, queue, items))
@@ -637,7 +484,9 @@ class Communicator(Stateful):
             self._push(numbered)
         else:
             for item, (_, message) in zip(items, outgoing, strict=True):
-                self._send_buffer.put(item.sequence, (item.destination, message))
+                self._send_buffer.put(
+                    item.sequence, (item.destination, message), until_flush=queue == "flush"
+                )
 
     def request(self, destination: int, message: Message) -> int:
         """Enqueue ``message`` as a request that ``destination`` must answer.

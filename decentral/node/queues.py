@@ -15,8 +15,8 @@ from typing import ClassVar, TypeAlias
 import numpy as np
 
 from decentral.errors import RunFailed, WireError
-from decentral.messages import DTYPE_CODES, Message, QueueRule, Role, get_slot, payload_limit
-from decentral.node.communicator import Communicator, Outgoing
+from decentral.messages import DTYPE_CODES, Message, Outgoing, QueueRule, Role, get_slot, payload_limit
+from decentral.node.communicator import Communicator
 from decentral.state import Stateful
 
 Key: TypeAlias = tuple[int, int]

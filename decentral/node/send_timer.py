@@ -6,8 +6,7 @@ from collections.abc import Callable
 from math import ceil
 from typing import TYPE_CHECKING
 
-from decentral.messages import Role
-from decentral.node.communicator import Outgoing
+from decentral.messages import Outgoing, Role
 from decentral.node.queues import OutQueue
 
 if TYPE_CHECKING:

@@ -14,8 +14,7 @@ import numpy as np
 
 from decentral import AnyArray, FloatArray
 from decentral.buffers import allocate_vector
-from decentral.messages import DTYPE_CODES, DTYPES, Kind, Message, Role
-from decentral.node.communicator import Outgoing
+from decentral.messages import DTYPE_CODES, DTYPES, Kind, Message, Outgoing, Role
 from decentral.system import is_address_space_limited
 
 STAGED_KINDS = frozenset({Kind.FRAGMENT, Kind.CONTROL, Kind.MERGE})

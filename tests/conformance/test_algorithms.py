@@ -25,9 +25,9 @@ from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.launch.plan.study import build_study, without_training
 from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.folder import JobFolder
+from decentral.messages import Outgoing
 from decentral.mixing import average
 from decentral.node import Node
-from decentral.node.communicator import Outgoing
 from decentral.node.final_average import FinalAverager
 from decentral.node.queues import OutQueue
 from decentral.nodes.alone import Alone

@@ -12,8 +12,7 @@ from decentral import FloatArray
 from decentral.clock.inline_scheduler import Scheduler
 from decentral.errors import ConfigError
 from decentral.launch.plan.compose import compose_job
-from decentral.messages import Message
-from decentral.node.communicator import Outgoing
+from decentral.messages import Message, Outgoing
 from decentral.node.queues import OutQueue
 from tests.support.asynchronous_arms import (
     ROUND_S,

@@ -12,10 +12,10 @@ import numpy as np
 from decentral import INFINITE_NS
 from decentral.clock.inline_scheduler import Checkpointer, InlineClient, Scheduler
 from decentral.clock.timekeeper import Timekeeper
-from decentral.messages import ANY_TAG, Message, MessageInfo, Role
+from decentral.messages import ANY_TAG, Message, MessageInfo, Outgoing, Role
 from decentral.network.links import Links
 from decentral.network.model import LinkSettings, NetworkModel
-from decentral.node.communicator import Communicator, Incoming, Outgoing
+from decentral.node.communicator import Communicator, Incoming
 from decentral.node.timekeeper_protocol import AdvanceRequest, Enqueue
 from decentral.seeding import Seeds
 

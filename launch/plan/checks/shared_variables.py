@@ -24,7 +24,8 @@ from decentral.launch.plan.estimates.dry_run import emulate_trial
 from decentral.launch.plan.isolation import run_isolated
 from decentral.launch.worker.server_role import SilentListener
 from decentral.launch.worker.workload import Participant, Workload, build_participant, load_workload
-from decentral.node.communicator import Outgoing, TimekeeperClient
+from decentral.messages import Outgoing
+from decentral.node.communicator import TimekeeperClient
 
 _Recording = tuple[list[object], list[int]]
 """The inputs of a node, and the checksums of its messages and of its final model."""

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from decentral import INFINITE_NS
 from decentral.errors import Deadlock, RunFailed
 from decentral.messages import ANY_TAG, Kind, Message, Role
-from decentral.node.communicator import Communicator, SendBuffer
+from decentral.node.communicator import Communicator
+from decentral.node.payload_buffers import SendBuffer
 from tests.support.scripted_nodes import (
     InlineEmulation,
     count_message_outcomes,

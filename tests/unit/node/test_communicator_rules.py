@@ -10,7 +10,8 @@ import pytest
 from decentral import INFINITE_NS
 from decentral.errors import RunFailed
 from decentral.messages import Kind, Role, Totals
-from decentral.node.communicator import Communicator, FailedPeers, ReceiveBuffer, SendBuffer
+from decentral.node.communicator import Communicator, FailedPeers
+from decentral.node.payload_buffers import ReceiveBuffer, SendBuffer
 from decentral.node.send_timer import SendTimer
 from decentral.node.stoppable_communicator import StoppableCommunicator
 from decentral.node.timekeeper_protocol import BUSY, COMPUTING, AdvanceGrant, ScoreReport, TargetReached

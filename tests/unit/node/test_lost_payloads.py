@@ -13,8 +13,8 @@ import pytest
 
 from decentral import INFINITE_NS
 from decentral.clock.inline_scheduler import InlineClient, Scheduler
-from decentral.messages import ANY_TAG, Message, Role, Served, Totals
-from decentral.node.communicator import Communicator, FailedPeers, Incoming, Outgoing
+from decentral.messages import ANY_TAG, Message, Outgoing, Role, Served, Totals
+from decentral.node.communicator import Communicator, FailedPeers, Incoming
 from decentral.node.queues import Counters
 from decentral.node.round_schedule import Schedule, TimeIsUp
 from decentral.node.timekeeper_protocol import AdvanceGrant, AdvanceRequest, NodeFailed

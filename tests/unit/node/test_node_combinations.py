@@ -18,7 +18,8 @@ from decentral.messages import MERGE_ROUND, Kind, Message, Role
 from decentral.mixing import average, pair_average
 from decentral.network.timeline import ComputeSchedule, Period
 from decentral.node.availability import Availability
-from decentral.node.communicator import REQUEST_KINDS, Communicator
+from decentral.node.communicator import Communicator
+from decentral.node.payload_buffers import REQUEST_KINDS
 from decentral.node.queues import Counters
 from decentral.node.round_schedule import Schedule, TimeIsUp
 from decentral.seeding import Seeds
