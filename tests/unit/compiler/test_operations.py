@@ -119,6 +119,7 @@ ELEMENTWISE = {
     "silu": functional.silu,
     "where": lambda x: torch.where(x > 0.5, x, x * x).masked_fill(x < -1, 2.0),
     "clamped": lambda x: x.clamp_min(0.3) + (x <= 1) * x,
+    "full slice": lambda x: torch.ops.aten.slice.Tensor(x * 2, 0, 0, 2**63 - 1)[:, 0],  # torch 2.3 to 2.8
     "transposed": lambda x: x.t().contiguous().t() + 1,
 }
 
