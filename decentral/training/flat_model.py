@@ -114,6 +114,8 @@ class FlatModel:
         module: the torch module.
         samples: reads training batches onto the module's device.
         parameters: the module's trained parameters.
+        trained: the names of these parameters. ``requires_grad`` cannot replace them, because a buffer has it
+            after an update from activations.
         needs_conversion: whether any trained parameter has a type other than float32.
         snapshot: the watched variables as they were before any training, or None without ``user_code``.
         generators: the user's random number generators.
@@ -163,6 +165,7 @@ class FlatModel:
             registry = layer._parameters if name.rpartition(".")[2] in layer._parameters else layer._buffers
             self._slots.append(_Slot(name, registry, tensor, tensor.data, flat))
         self.parameters = [slot.tensor for slot in self._slots if slot.tensor.requires_grad]
+        self.trained = {slot.name for slot in self._slots if slot.tensor.requires_grad}
         self.needs_conversion = any(each.dtype != torch.float32 for each in self.parameters)
         self.snapshot: Snapshot | None = None
         self.generators: list[Generator] = []
@@ -268,14 +271,14 @@ class FlatModel:
     @property
     def statistics(self) -> Ranges:
         """The parts of the parameter vector that are not trained, such as running statistics."""
-        return find_untrained_ranges(self.shapes, [slot.tensor.requires_grad for slot in self._slots])
+        return find_untrained_ranges(self.shapes, [slot.name in self.trained for slot in self._slots])
 
     def collect_gradient(self) -> FloatArray:
         """Return the gradients of the last backward pass as a new vector with the layout of ``x``.
 
         Tensors without a gradient get zeros.
         """
-        gradients = {slot.name: slot.tensor.grad for slot in self._slots if slot.tensor.requires_grad}
+        gradients = {slot.name: slot.tensor.grad for slot in self._slots if slot.name in self.trained}
         dense = {name: value.to_dense() for name, value in gradients.items() if value is not None}
         return flatten(dense, self.shapes, torch_order=self._torch_order)
 

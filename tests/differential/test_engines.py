@@ -14,7 +14,7 @@ from tests.differential.plain_loop import train_plainly
 from tests.differential.zoo.catalog import HANDWRITTEN, RANDOM
 from tests.support.tiers import mark_exhaustive
 
-IN_CI = ("mlp", "gn_lenet", "batch_norm", "dropout")
+IN_CI = ("mlp", "gn_lenet", "batch_norm", "dropout", "buffer_from_activations")
 
 
 @pytest.mark.slow

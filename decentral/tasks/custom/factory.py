@@ -76,6 +76,7 @@ class ModuleFactory:
             ):
                 module(self._example(module))
         _copy_shared_storage(module, set(map(id, self._globals)))
+        _detach_views(module)
         return module
 
     def _check(self, module: object) -> None:
@@ -98,6 +99,18 @@ class ModuleFactory:
                     f"one; create the layer inside model(), or return copy.deepcopy of the module"
                 )
             _built_parameters[id(value)] = value
+
+
+def _detach_views(module: nn.Module) -> None:
+    """Replace each buffer that is a view, such as ``zeros(8).unsqueeze(0)``, with a detached tensor.
+
+    A buffer may get an autograd history in training, and torch cannot remove the history of a view in place.
+    """
+    detached = {buffer: buffer.detach() for buffer in module.buffers() if buffer._base is not None}
+    for layer in module.modules():
+        for name, buffer in [*layer.named_buffers(recurse=False, remove_duplicate=False)]:
+            if buffer in detached:
+                setattr(layer, name, detached[buffer])
 
 
 def _copy_shared_storage(module: nn.Module, global_ids: Container[int]) -> None:

@@ -128,6 +128,8 @@ class _Tensor(_Content):
         super().__init__(value)
 
     def restore(self) -> None:
+        if not (self._requires_grad or self.value.is_leaf) and self.value._base is None:
+            self.value.detach_()  # It was updated in place from activations. A view cannot be detached.
         if self.value.is_leaf:
             self.value.requires_grad_(self._requires_grad)
         if self._copy is not None:

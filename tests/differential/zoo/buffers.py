@@ -46,6 +46,37 @@ class UpdatedThroughNumpy(Centered):
         self.mean.numpy()[:] += 0.1 * (mean - self.mean).numpy()
 
 
+class ScaledByPower(Mlp):
+    """Updates a buffer in place from activations that it does not detach."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("power", torch.ones(6))
+
+    def update(self, power: Tensor) -> None:
+        self.power.mul_(0.9)
+        self.power.add_(0.1 * power)
+
+    def hidden(self, x: Tensor) -> Tensor:
+        hidden = super().hidden(x)
+        power = self.power
+        if self.training:
+            power = hidden.pow(2).mean(dim=0)
+            self.update(power)
+        return hidden / (power + 0.1).sqrt()
+
+
+class ScaledByView(ScaledByPower):
+    """Its buffer is a view, and is updated through another view."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.power = torch.ones(6).unsqueeze(0)
+
+    def update(self, power: Tensor) -> None:
+        self.power[0] = 0.9 * self.power[0] + 0.1 * power
+
+
 class EmaTeacher(nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -186,6 +217,8 @@ CASES = {
     "batch_norm_frozen": Case(FrozenBatchNorm, EAGER),
     "one_sample_guard": Case(OneSampleGuard, EAGER, train={"batch": 5}),
     "buffer_chained_in_place": Case(Centered, COMPILED),
+    "buffer_from_activations": Case(ScaledByPower, COMPILED),
+    "buffer_view_from_activations": Case(ScaledByView, EAGER),
     "buffer_assigned": Case(AssignedBuffer, EAGER),
     "buffer_data_assigned": Case(AssignedBufferData, EAGER),
     "buffer_updated_through_numpy": Case(UpdatedThroughNumpy, EAGER),
