@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from decentral.errors import ConfigError, format_problem
+from decentral.tasks.custom.reseeding import Reseeding
 from decentral.tasks.custom.task import task
 from decentral.tasks.custom.user_errors import explain_user_errors
 from decentral.training.batches import Prepare
@@ -62,8 +63,8 @@ class CustomModelTask(PartlyExchanged):
         """Raise ``DataError`` unless the files of the dataset exist."""
         self.dataset.check()
 
-    def locate_reseeding(self) -> str | None:
-        return cast(str | None, self._task.locate_reseeding())
+    def locate_reseeding(self) -> Reseeding | None:
+        return cast(Reseeding | None, self._task.locate_reseeding())
 
     def parameters(self) -> Shapes:
         return cast(Shapes, self._task.parameters())

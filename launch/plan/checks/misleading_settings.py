@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from decentral.errors import format_problem
 from decentral.launch.experiment.job_spec import JobSpec
@@ -20,12 +20,15 @@ from decentral.launch.plan.problems import check_arms, translate_user_errors
 from decentral.training.optimization.optimizer_state import StateExchangingTask
 from decentral.training.task_operations import operations_of
 
+if TYPE_CHECKING:
+    from decentral.tasks.custom.reseeding import Reseeding
+
 
 @runtime_checkable
 class _CallsModelFunction(Protocol):
     """A task whose module comes from a function of the user."""
 
-    def locate_reseeding(self) -> str | None: ...
+    def locate_reseeding(self) -> Reseeding | None: ...
 
 
 def check_misleading_settings(arms: Sequence[Arm], jobs: Sequence[JobSpec]) -> None:
@@ -56,19 +59,15 @@ def _find_reseeding(job: JobSpec) -> list[str]:
     """Return a problem if the user's model ignores the job's seed, because it sets its own."""
     task = job.training.task
     task = task.task if isinstance(task, StateExchangingTask) else task
-    if not isinstance(task, _CallsModelFunction) or (location := task.locate_reseeding()) is None:
+    if not isinstance(task, _CallsModelFunction) or (found := task.locate_reseeding()) is None:
         return []
     problem = (
-        f"the model sets torch's seed ({location}), so neither seeds nor run.init would decide its initial "
-        "weights"
-    )
-    advice = (
-        "remove that call, or, if a part of the model is fixed on purpose, seed and build that part inside "
-        "`with torch.random.fork_rng():`"
+        f"the model {found.action} ({found.location}), so neither seeds nor run.init would decide its "
+        "initial weights"
     )
     data = job.arm.data
     key = "data.name" if data.custom_model is None else "data.model"
-    return [format_problem(key, data.custom_model or data.name, problem, advice)]
+    return [format_problem(key, data.custom_model or data.name, problem, found.advice)]
 
 
 def _find_augmented_attacks(job: JobSpec) -> Iterator[str]:

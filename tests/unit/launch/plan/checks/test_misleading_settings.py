@@ -13,6 +13,7 @@ import decentral as dc
 from decentral.errors import ConfigError
 from decentral.launch.plan.study import load_study_file
 from decentral.nodes.divshare import DivShare
+from decentral.training.randomness.rng_state import RngScope
 from tests.support.harness import list_note_texts
 
 BASE = """
@@ -231,6 +232,73 @@ def test_a_model_that_sets_the_seed_is_refused_with_the_line(line, overrides):
     problem = find_problem(OWN_TASK, *overrides)
     assert "(misleading_model.py, line 11)" in problem
     assert "torch.random.fork_rng" in problem
+
+
+DRAWN_MODEL = """import random
+import numpy as np
+import torch
+from decentral import task
+
+
+def make():
+    module = torch.nn.Linear(4, 2, bias=False)
+    SEEDING
+    module.weight.data = torch.tensor(WEIGHTS).float().view(2, 4)
+    return module
+
+
+data = np.eye(4), np.arange(4) % 2
+TASK = task(model=make, train=data, test=data)
+"""
+FROM_NUMPY = "np.random.rand(8)"
+FROM_PYTHON = "[random.random() for _ in range(8)]"
+
+
+def write_drawn_model(seeding, weights):
+    """Write the model, and return whether two seeds give it equal weights in plain PyTorch."""
+    text = DRAWN_MODEL.replace("SEEDING", seeding).replace("WEIGHTS", weights)
+    Path("misleading_model.py").write_text(text, encoding="utf-8")
+    namespace = {}
+    exec(text, namespace)
+    models = []
+    for seed in (1, 2):
+        with RngScope(seed):
+            models.append(namespace["make"]().weight.tolist())
+    return models[0] == models[1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seeding", "weights", "advice"),
+    [
+        ("np.random.seed(0)", FROM_NUMPY, "np.random.default_rng"),
+        ("np.random.seed(0); random.seed(0)", FROM_PYTHON, "random.Random"),
+        (f"np.random.seed(0); drawn = {FROM_NUMPY}", "drawn", "np.random.default_rng"),
+        ("rng = np.random.default_rng(0)", "rng.random(8)", "np.random.randint"),
+        ("rng = random.Random(0)", "rng.sample(range(99), 8)", "random.getrandbits"),
+    ],
+)
+def test_another_seed_is_refused_if_it_makes_all_initial_models_equal(seeding, weights, advice):
+    assert write_drawn_model(seeding, weights)
+    problem = find_problem(OWN_TASK)
+    assert (problem.key, problem.value) == ("data.name", '"misleading_model:TASK"')
+    assert "(misleading_model.py, line 9)" in problem
+    assert advice in problem.advice
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seeding", "weights", "are_equal"),
+    [
+        ("np.random.seed(0)", f"{FROM_NUMPY} + module.weight.detach().numpy().ravel()", False),
+        ("random.seed(0)", FROM_NUMPY, False),
+        ("rng = np.random.default_rng(np.random.randint(2**31))", "rng.random(8)", False),
+        (f"np.random.seed(0); module.register_buffer('fixed', torch.tensor({FROM_NUMPY}))", "[0] * 8", True),
+    ],
+)
+def test_another_seed_is_allowed_if_it_does_not_decide_all_weights(seeding, weights, are_equal):
+    assert write_drawn_model(seeding, weights) == are_equal
+    assert len(load(OWN_TASK).jobs) == 1
 
 
 @pytest.mark.slow
