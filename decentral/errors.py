@@ -125,6 +125,28 @@ class RunFailed(DecentralError):
     exit_code = 4
 
 
+class OutOfRange(RunFailed, IndexError):
+    """A model or a loss has met an index or a label that PyTorch rejects."""
+
+    @classmethod
+    def for_index(cls, index: int, rows: int) -> OutOfRange:
+        """Create the error for an ``index`` that an embedding with this many ``rows`` lacks."""
+        problem = f"index {index} is out of range for an embedding with {rows} entries"
+        return cls(f"{problem}; correct the data, or make the layer larger")
+
+    @classmethod
+    def for_label(cls, label: int, classes: int) -> OutOfRange:
+        """Create the error for a ``label`` that is neither ignored nor one of the ``classes``."""
+        problem = f"label {label} is out of range for a model with {classes} classes"
+        return cls(f"{problem}; correct the data, or give the model more outputs")
+
+    @classmethod
+    def for_probability(cls, label: float) -> OutOfRange:
+        """Create the error for a ``label`` of the binary cross-entropy that is not a probability."""
+        problem = f"label {label:.8g} is out of range for the binary cross-entropy"
+        return cls(f"{problem}; use labels from 0 to 1")
+
+
 class ProcessKilled(RunFailed):
     """One of a job's processes was killed from outside, so the job may succeed if it is restarted."""
 

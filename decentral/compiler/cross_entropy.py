@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from decentral.compiler.elementwise import identity, maximum
 from decentral.compiler.loops import Value
 from decentral.compiler.math_functions import exponential, logarithm
+from decentral.compiler.range_checks import Kind, check_labels
 from decentral.compiler.tensors import Kernel, Size, Tensor, UnsupportedError
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ def nll_loss(
     ``x`` holds log-probabilities and has the shape (samples, classes).
     """
     _check_supported(x, reduction)
+    check_labels(program, classes, Kind.LABEL, x.shape[1], ignore_index)
     loss, total_weight = program.allocate(()), program.allocate(())
     tensors = [loss, total_weight, x, classes, *_optional(weight)]
     program.call(
@@ -144,9 +146,10 @@ def _nll_loss_kernel(
 ) -> None:
     totals = kernel.variables(2, 0.0)
     for sample in kernel.loop(kernel.size(batch_size)):
-        label, weight = _load_class(kernel, sample * class_stride, ignore_index)
-        totals[0] = totals[0] - kernel.read(2, sample * strides[0] + label * strides[1]) * weight
-        totals[1] = totals[1] + weight
+        label, weight, is_ignored = _load_class(kernel, sample * class_stride, ignore_index)
+        term = kernel.read(2, sample * strides[0] + label * strides[1]) * weight
+        totals[0] = totals[0] - is_ignored.select(0.0, term)
+        totals[1] = totals[1] + is_ignored.select(0.0, weight)
     kernel.write(totals[0] / totals[1] if reduction == MEAN else totals[0], 0, 0)
     kernel.write(totals[1], 1, 0)
 
@@ -163,24 +166,24 @@ def _nll_loss_backward_kernel(
     if reduction == MEAN:
         factor = factor / kernel.read(2, 0)
     for sample in kernel.loop(kernel.size(batch_size)):
-        label, weight = _load_class(kernel, sample * class_stride, ignore_index)
+        label, weight, is_ignored = _load_class(kernel, sample * class_stride, ignore_index)
         # If all samples are ignored, the factor is infinite, but their gradient must still be zero.
-        gradient = kernel.read(3, sample * class_stride).equals(ignore_index).select(-0.0, factor * weight)
+        gradient = is_ignored.select(-0.0, factor * weight)
         kernel.write(gradient, 0, sample * strides[0] + label * strides[1])
 
 
-def _load_class(kernel: Kernel, offset: Value, ignore_index: int) -> tuple[Value, Value]:
-    """Generate code that reads a sample's class label and the weight of that class in the loss.
+def _load_class(kernel: Kernel, offset: Value, ignore_index: int) -> tuple[Value, Value, Value]:
+    """Generate code that reads a sample's class, the weight of that class, and whether the loss ignores it.
 
-    A sample whose label equals ``ignore_index`` gets class 0 and weight 0.
+    An ignored sample gets class 0, whose log-probability may be minus infinity.
     """
     classes, weights = 3, 4
     class_ = kernel.read(classes, offset)
-    skipped = class_.equals(ignore_index)
-    class_ = skipped.select(0, class_)
+    is_ignored = class_.equals(ignore_index)
+    class_ = is_ignored.select(0, class_)
     class_weight = (
         kernel.read(weights, class_)
         if len(kernel.dtypes) > weights
         else Value(kernel, kernel.constant(1.0, kernel.dtypes[0]))
     )
-    return class_, skipped.select(0.0, class_weight)
+    return class_, class_weight, is_ignored

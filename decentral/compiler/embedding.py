@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from decentral.compiler.elementwise import identity
 from decentral.compiler.indexing import select
-from decentral.compiler.tensors import Axis, Kernel, Tensor, UnsupportedError, coalesce_axes, numel
+from decentral.compiler.range_checks import Kind, emit_check
+from decentral.compiler.tensors import Axis, Kernel, Size, Tensor, UnsupportedError, coalesce_axes, numel
 
 if TYPE_CHECKING:
     from decentral.compiler.program import Program
@@ -17,15 +18,19 @@ _NO_PADDING = -1
 
 def embedding(program: Program, table: Tensor, indices: Tensor, *_: object) -> Tensor:
     """Compile an embedding lookup: add code to ``program`` that computes ``table[indices]``."""
+    rows = table.shape[0]
     out = program.allocate((*indices.shape, table.shape[1]))
-    program.call(_gather_kernel, [out, table, indices], *_kernel_constants(out, table, indices))
+    program.call_checked(_gather_kernel, [out, table, indices], *_kernel_constants(out, table, indices), rows)
     return out
 
 
 def embedding_backward(
     program: Program, gradient: Tensor, indices: Tensor, rows: int, padding_idx: int, scale_grad_by_freq: bool
 ) -> Tensor:
-    """Add code to ``program`` that computes the gradient of an embedding table, and return that gradient."""
+    """Add code to ``program`` that computes the gradient of an embedding table, and return that gradient.
+
+    The lookup has already checked the ``indices``.
+    """
     if scale_grad_by_freq:
         raise UnsupportedError("an embedding with scale_grad_by_freq")
     out = program.allocate((rows, gradient.shape[-1]))
@@ -55,10 +60,18 @@ def _kernel_constants(
 
 
 def _gather_kernel(
-    kernel: Kernel, axes: tuple[Axis, ...], columns: int, column_strides: tuple[int, int], row_stride: int
+    kernel: Kernel,
+    axes: tuple[Axis, ...],
+    columns: int,
+    column_strides: tuple[int, int],
+    row_stride: int,
+    rows: Size,
 ) -> None:
-    for entry, _, index_offset in kernel.loop_nest(axes):
-        start = kernel.read(2, index_offset) * row_stride
+    with_record = [Axis(size, (*strides, 0)) for size, strides in axes]
+    for entry, _, index_offset, _ in kernel.loop_nest(with_record):
+        index = kernel.read(2, index_offset)
+        emit_check(kernel, index, Kind.INDEX, rows)
+        start = index * row_stride
         for column in kernel.loop(columns):
             kernel.write(
                 kernel.read(1, start + column * column_strides[1]), 0, column * column_strides[0] + entry

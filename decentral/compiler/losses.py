@@ -10,6 +10,7 @@ from decentral.compiler.cross_entropy import MEAN, SUM
 from decentral.compiler.elementwise import identity
 from decentral.compiler.loops import Value
 from decentral.compiler.math_functions import exponential, logarithm, logarithm_of_one_plus
+from decentral.compiler.range_checks import Kind, check_labels
 from decentral.compiler.tensors import Tensor, numel
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ def mean_squared_error_backward(
 def binary_cross_entropy(
     program: Program, x: Tensor, targets: Tensor, weight: Tensor | None = None, reduction: int = MEAN
 ) -> Tensor:
+    check_labels(program, targets, Kind.PROBABILITY, 1)
     return _reduce(program, program.map(_probability_loss, x, targets), weight, reduction)
 
 

@@ -12,7 +12,7 @@ from operator import getitem
 from typing import Any, TypeAlias
 
 import torch
-from torch.fx import Graph, GraphModule, Node
+from torch.fx import Graph, GraphModule, Node, map_arg
 from torch.utils._pytree import tree_leaves, tree_map
 
 from decentral.compiler.dispatch_mode import DispatchMode
@@ -33,8 +33,32 @@ def record(function: Callable[..., Tensors], *inputs: torch.Tensor) -> Callable[
     constants, graph = trace_graph(function, *inputs)
     recorded = GraphModule(constants, graph)
     recorded.graph.eliminate_dead_code()
+    _precompute_ranges(recorded)
+    recorded.graph.eliminate_dead_code()
     recorded.recompile()
     return recorded
+
+
+def _precompute_ranges(recorded: GraphModule) -> None:
+    """Replace the results of ``arange`` and their views with constants, unless a replay may change them."""
+    graph = recorded.graph
+    operations = [node for node in graph.nodes if hasattr(node.target, "_schema")]
+    changed_types = {node.meta.get("dtype") for node in operations if node.target._schema.is_mutable}
+    if None in changed_types:  # An operation changes several tensors.
+        return
+    values: dict[Node, torch.Tensor] = {}
+    for node in operations:
+        if "dtype" not in node.meta or node.meta["dtype"] in changed_types:
+            continue
+        is_range = node.target.overloadpacket is torch.ops.aten.arange
+        if (is_range or node.target.is_view) and all(each in values for each in node.all_input_nodes):
+            args, kwargs = map_arg((node.args, node.kwargs), values.__getitem__)
+            values[node] = node.target(*args, **kwargs)
+    for node, value in values.items():
+        name = f"constant_{node.name}"
+        recorded.register_buffer(name, value)
+        with graph.inserting_before(node):
+            node.replace_all_uses_with(graph.get_attr(name))
 
 
 def trace_graph(function: Callable[..., Tensors], *inputs: torch.Tensor) -> tuple[torch.nn.Module, Graph]:

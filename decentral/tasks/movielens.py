@@ -15,7 +15,7 @@ from decentral.compiler.cpu_support import unsupported_cpu_reason
 from decentral.data.download import PublishedDataset
 from decentral.data.examples import Examples
 from decentral.data.storage import load_cached_arrays
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, OutOfRange
 from decentral.seeding import Seeds
 from decentral.training.factorization import FactorizationGradients
 from decentral.training.interfaces import (
@@ -64,6 +64,21 @@ def _table_layout(shapes: Shapes) -> tuple[int, int, int]:
     return (0, rows, factors) if first == _USERS else (rows, 0, factors)
 
 
+def _find_rows(ratings: Ratings, shapes: Shapes) -> tuple[IntArray, IntArray]:
+    """Return the rows of each rating's user and item in the model's table.
+
+    Raises:
+        OutOfRange: the model lacks a user or an item. The steps rely on this check, and have none.
+    """
+    for name, ids in ((_USERS, ratings.users), (_ITEMS, ratings.items)):
+        count, _ = dict(shapes)[name]
+        for extreme in (ids.min(initial=0), ids.max(initial=0)):
+            if not 0 <= extreme < count:
+                raise OutOfRange.for_index(int(extreme), count)
+    users, items, _ = _table_layout(shapes)
+    return users + ratings.users, items + ratings.items
+
+
 class MatrixFactorization(FactorizationGradients):
     """A learner that trains one node's user and item vectors by SGD, using numpy.
 
@@ -79,10 +94,10 @@ class MatrixFactorization(FactorizationGradients):
     """
 
     def __init__(self, ratings: Ratings, shapes: Shapes, sgd: Sgd) -> None:
-        users, items, factors = _table_layout(shapes)
+        _, _, factors = _table_layout(shapes)
         self.x = aligned_zeros(size_of(shapes))
         self._table = self.x.reshape(-1, factors)
-        pairs = np.stack([users + ratings.users, items + ratings.items])
+        pairs = np.stack(_find_rows(ratings, shapes))
         super().__init__(pairs, np.ascontiguousarray(ratings.values), factors, sgd.batch)
         self._sgd = sgd
         self._velocity = np.zeros_like(self._table) if sgd.momentum or sgd.weight_decay else None
@@ -428,8 +443,8 @@ class LoadedMovieLens:
             compile_factorization_step,
         )
 
-        users, items, factors = _table_layout(self.shapes)
-        pairs = np.column_stack([users + ratings.users, items + ratings.items])
+        _, _, factors = _table_layout(self.shapes)
+        pairs = np.column_stack(_find_rows(ratings, self.shapes))
         shape = size_of(self.shapes) // factors, factors
         return CompiledFactorization(
             pairs, ratings.values, shape, sgd, compile_factorization_step(factors, sgd.batch)
@@ -461,9 +476,10 @@ class LoadedMovieLens:
 
     def _predict_with_errors(self, x: FloatArray, ratings: Ratings) -> tuple[AnyArray, AnyArray]:
         """Return the predictions of model ``x`` for ``ratings``, and their errors (predicted - true)."""
-        users, items, factors = _table_layout(self.shapes)
+        _, _, factors = _table_layout(self.shapes)
+        users, items = _find_rows(ratings, self.shapes)
         table = x.reshape(-1, factors)
-        predicted = _row_dots(table[users + ratings.users], table[items + ratings.items]).astype(np.float64)
+        predicted = _row_dots(table[users], table[items]).astype(np.float64)
         return predicted, predicted - ratings.values
 
     def evaluate(self, x: FloatArray, split: Split, rows: IntArray | None = None) -> Scores:

@@ -18,13 +18,14 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from decentral import AnyArray, FloatArray, IntArray
-from decentral.errors import raise_if_out_of_memory
+from decentral.errors import is_out_of_memory, raise_if_out_of_memory
 from decentral.training.batches import DataSplit, Prepare
 from decentral.training.devices.determinism import run_deterministically
 from decentral.training.devices.gpu import explain_gpu_memory, has_room
 from decentral.training.devices.precision import tf32_scope
 from decentral.training.engines.engine import EngineLearner
 from decentral.training.flat_model import FlatModel, draw_initial_model, tensor_views
+from decentral.training.index_errors import name_bad_index
 from decentral.training.interfaces import Poll, Sgd, size_of
 from decentral.training.losses_and_metrics import Loss
 from decentral.training.randomness.rng_state import RngScope, rng_fingerprint
@@ -243,11 +244,25 @@ class BatchedEngine:
         from decentral.compiler.recording import record
 
         slots = len(tensors[-1])
-        if slots not in self._recordings:
-            # Tracing runs the module, which may change its input in place.
-            self._recordings[slots] = record(self._differentiate, *(tensor.clone() for tensor in tensors))
-        with torch.no_grad():
-            return self._recordings[slots](*tensors)
+        try:
+            if slots not in self._recordings:
+                # Tracing runs the module, which may change its input in place.
+                self._recordings[slots] = record(self._differentiate, *(tensor.clone() for tensor in tensors))
+            with torch.no_grad():
+                return self._recordings[slots](*tensors)
+        except (IndexError, RuntimeError) as error:
+            if not is_out_of_memory(error):
+                self._raise_plain_error(tensors)
+            raise
+
+    def _raise_plain_error(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Repeat a failed step for each model alone, to raise the error that the eager engine raises."""
+        from torch.func import functional_call
+
+        for *values, inputs, targets, _ in zip(*tensors, strict=True):
+            model = dict(zip(dict(self.shapes), values, strict=True))
+            with name_bad_index(), self._device_scope():
+                self._loss(functional_call(self._module, model, (self._prepare(inputs),)), targets)
 
     def _differentiate(self, *tensors: torch.Tensor) -> list[torch.Tensor]:
         """Compute the losses and gradients of several models at once, each on its own batch.
@@ -258,6 +273,8 @@ class BatchedEngine:
         """
         import torch
         from torch.func import functional_call, vmap
+
+        from decentral.training.engines.checked_indices import CheckIndices
 
         names = [name for name, _ in self.shapes]
 
@@ -280,7 +297,8 @@ class BatchedEngine:
         leaves = [value.detach().requires_grad_() for value in values]
 
         def step() -> list[torch.Tensor]:
-            losses = vmap(model_loss)(leaves, inputs, targets, weights)
+            with CheckIndices():
+                losses = vmap(model_loss)(leaves, inputs, targets, weights)
             # The models' losses are independent, so the gradient of their sum gives each model's gradient.
             return [losses.detach(), *torch.autograd.grad(losses.sum(), leaves)]
 
@@ -486,7 +504,9 @@ def try_batched_engine(
     inputs, targets = samples.inputs[positions], samples.labels[positions]
     try:
         suitable = engine.count_suitable_models(inputs, "cuda" if gpu_slots else "cpu")
-        if not (suitable and _is_per_sample_mean(model, samples, loss, prepare)):
+        if not (
+            suitable and _is_per_sample_mean(model, samples, loss, prepare, _choose_checked_samples(samples))
+        ):
             return None
         if gpu_slots:
             engine.compute_gradient(x, (inputs, targets, np.ones(batch, dtype=np.float32)))
@@ -499,18 +519,41 @@ def try_batched_engine(
     return engine if engine.max_models > 1 else None
 
 
-def _is_per_sample_mean(model: FlatModel, samples: DataSplit, loss: Loss, prepare: Prepare) -> bool:
-    """Return whether the loss of a batch is the mean of its per-sample losses, as batching assumes.
+def find_unequal_weights(model: FlatModel, samples: DataSplit, loss: Loss, prepare: Prepare) -> str | None:
+    """Return a description if a sample weighs less in the loss because some of its labels are ignored.
 
-    This is false if, for example, the loss weights classes or a layer normalizes over the batch.
+    A few such samples hardly change the loss of a large batch. This check therefore uses only the samples
+    that have the lowest or the highest label most often and least often.
     """
-    import torch
+    if samples.labels.dtype.kind == "f" or samples.labels.ndim == 1:
+        return None
+    labels = samples.labels[samples.positions_of(np.arange(len(samples)))].reshape(len(samples), -1)
+    counts = np.stack([(labels == extreme).sum(axis=1) for extreme in (labels.min(), labels.max())])
+    chosen = np.concatenate([counts.argmin(axis=1), counts.argmax(axis=1)])
+    if len(set(chosen)) == 1:
+        return None
+    model.load(model.trial_weights)
+    return None if _is_per_sample_mean(model, samples, loss, prepare, chosen) else "labels are ignored"
 
+
+def _choose_checked_samples(samples: DataSplit) -> IntArray:
     chosen = np.linspace(0, len(samples) - 1, _CHECKED_SAMPLES).astype(np.int64)
     if samples.labels.dtype.kind != "f":  # Add rare labels, and the extreme ones, which a loss may ignore.
         labels = samples.labels[samples.positions_of(np.arange(len(samples)))]
         first = np.unique(labels, return_index=True)[1] // labels[0].size
         chosen = np.concatenate([chosen, first[:_CHECKED_SAMPLES], first[-_CHECKED_SAMPLES:]])
+    return chosen
+
+
+def _is_per_sample_mean(
+    model: FlatModel, samples: DataSplit, loss: Loss, prepare: Prepare, chosen: IntArray
+) -> bool:
+    """Return whether the loss of the samples ``chosen`` is the mean of their losses, as batching assumes.
+
+    This is false if, for example, the loss weights classes or a layer normalizes over the batch.
+    """
+    import torch
+
     positions = samples.positions_of(np.unique(chosen))
     inputs, targets = (
         torch.from_numpy(array[positions]).to(model.device) for array in (samples.inputs, samples.labels)

@@ -22,6 +22,7 @@ from decentral.training.devices.precision import autocast_scope, tf32_scope
 from decentral.training.devices.threads import threads_scope
 from decentral.training.engines.engine import EngineLearner
 from decentral.training.flat_model import FlatModel
+from decentral.training.index_errors import name_bad_index
 from decentral.training.interfaces import Poll, Sgd, size_of
 from decentral.training.losses_and_metrics import Loss
 from decentral.training.optimization.optimizers import Optimizer
@@ -192,6 +193,7 @@ class EagerLearner(EngineLearner):
         generators = dict(zip(self._generator_states, model.generators, strict=True))
         with (
             _explain_memory(),
+            name_bad_index(),
             self._bind_loss(seed) as step_loss,
             model.updating(self._x),
             nullcontext() if self.functions is None else self.functions.guard_buffers(model.module),
@@ -244,6 +246,7 @@ class EagerLearner(EngineLearner):
         with (
             self._batch_scope,
             _explain_memory(),
+            name_bad_index(),
             tf32_scope(self._sgd.precision, model.device),
             threads_scope(self._sgd.used_threads),
         ):

@@ -109,8 +109,8 @@ def inspect_model(factory: ModuleBuilder, module: torch.nn.Module, steps: Steps)
 def _check_indices(module: torch.nn.Module, steps: Steps, observation: Observation) -> None:
     """Check that no input or label is an out-of-range index, such as a token ID too large for an embedding.
 
-    The check runs the model on the samples with the smallest and largest inputs and labels. It is needed
-    because the model may later be compiled, and compiled code does not check bounds.
+    The check runs the model on the samples with the smallest and largest inputs and labels. It refuses most
+    bad data before the start. The engines find the rest when a step or an evaluation uses it.
 
     Raises:
         ConfigError: an index is out of range.

@@ -73,9 +73,9 @@ OWN = {"algorithm": component("my:Own")}
     [
         ({}, "inputs"),
         (READ_AS_TODAY, ""),
-        ({"data": component("my:TASK")}, "inputs evaluation_batch"),
-        ({"data": component("digits", model="my:make")}, "inputs evaluation_batch"),
-        ({"data": component("my:TASK"), "evaluate": {"batch": 64}}, "inputs"),
+        ({"data": component("my:TASK")}, "inputs evaluation_batch labels"),
+        ({"data": component("digits", model="my:make")}, "inputs evaluation_batch labels"),
+        ({"data": component("my:TASK"), "evaluate": {"batch": 64}}, "inputs labels"),
         (READ_AS_TODAY | {"train": {"compile": True}}, "rounding"),
         (READ_AS_TODAY | OWN, "models predictions statistics custom_code pulls coordinators"),
         (
