@@ -8,6 +8,7 @@ from statistics import fmean
 from typing import ClassVar
 
 from decentral.errors import ConfigError
+from decentral.messages import QueueRule
 from decentral.mixing import Fragmenter, Mixer, average
 from decentral.node import Node
 from decentral.topology.graphs import (
@@ -93,6 +94,11 @@ class DivShare:
         """
         return fmean(min(self.recipients, peers) for peers in count_peers(n, self.topology))
 
+    @property
+    def queue(self) -> QueueRule:
+        """What happens to the unsent fragments when a node enqueues new ones."""
+        return "flush" if self.flush else "backlog"
+
     def run(self, node: Node) -> None:
         """Run DivShare on one node: train, enqueue fragments for random recipients, and average.
 
@@ -100,7 +106,6 @@ class DivShare:
         Algorithm 3 is the node's send queue.
         """
         maps = (node.resampled_fragments if self.resample else node.fragments)(self.fragmenter)
-        refill = node.outqueue.replace if self.flush else node.outqueue.extend
         for k in node.rounds():
             node.train(steps=self.local_steps)
             fragments = maps.at(k)
@@ -117,7 +122,7 @@ class DivShare:
                 for f, recipients in enumerate(recipients_by_fragment)
                 for j in sorted(recipients)
             ]
-            refill(node.shuffled(outgoing, k))
+            node.outqueue.put(node.shuffled(outgoing, k), queue=self.queue)
             node.update(self.mix, node.inqueue.take_latest(), maps)  # eq. (1)
 
 

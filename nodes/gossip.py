@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Le
 
-from decentral.messages import Outgoing
+from decentral.messages import Outgoing, QueueRule
 from decentral.mixing import age_weight, limited_age_weight, weighted
 from decentral.node import Node
 from decentral.topology.graphs import Topology, fixed_neighbors
@@ -44,6 +44,7 @@ class GossipLearning:
     """
 
     synchronous: ClassVar[bool] = False
+    queue: ClassVar[QueueRule] = "newest"  # as with every message of ``node.every``
     no_mix: ClassVar[str] = "merges one model at a time, so there is no majority to outvote an attacker"
     static: ClassVar[bool] = True
     volume_every: ClassVar[str] = "period_s"

@@ -174,13 +174,13 @@ class Timekeeper(Stateful):
     Attributes:
         over: True once every node has finished or failed, and the ``Stop`` messages have been created.
         staying: The number of nodes that have neither finished nor failed.
-        payloads_staged: Whether receivers can read payloads from shared memory as soon as they are enqueued,
-            except for requests and answers. If false, a sender is notified as soon as a receiver needs a
-            payload.
+        stages_all: For each node, 1 if receivers can read all its payloads from shared memory as soon as
+            they are enqueued, except for requests and answers. Any other node is notified as soon as a
+            receiver needs a payload.
     """
 
     SAVED_AS: ClassVar[Mapping[str, str]] = {"_lower_bounds": "_promises"}
-    NOT_SAVED: ClassVar[str] = "_limit_ns _patience_ns payloads_staged"
+    NOT_SAVED: ClassVar[str] = "_limit_ns _patience_ns stages_all"
 
     def __init__(
         self,
@@ -206,7 +206,8 @@ class Timekeeper(Stateful):
         self._now_ns = 0
         self._end_ns = 0  # The latest time at which a node has left.
         self.staying = len(eager)
-        self.over = self.payloads_staged = False
+        self.over = False
+        self.stages_all: Sequence[int] = bytes(len(eager))
         self._messages: list[TimekeeperMessage] = []  # The control messages that advance() returns next.
         self._needed: set[int] = set()  # The nodes whose payloads or answers another node needs.
         self._answer_forms: dict[int, AnswerForm] = {}  # What each node has declared that it answers.
@@ -601,7 +602,7 @@ class Timekeeper(Stateful):
         )
         self._needed.update([request.requester for request in served])
         self._needed.update(
-            [sender for sender, sequence in arrived if sequence < 0 or not self.payloads_staged]
+            [sender for sender, sequence in arrived if sequence < 0 or not self.stages_all[sender]]
         )
 
     def _bound_after_grant(self, at_ns: int, lookahead_ns: int) -> int:

@@ -102,6 +102,9 @@ class PayloadMemory:
         self._entry_ints = memoryview(self._entries).cast("q")
         self._stopped = mmap.mmap(-1, workers)
         """One flag per worker, which is 1 once the worker has stopped receiving."""
+        self.stages_all = memoryview(mmap.mmap(-1, workers))
+        """One flag per worker, which is 1 until a payload of the worker does not fit."""
+        self.stages_all[:] = b"\x01" * workers
         # The remaining attributes are private to the node in this process.
         self._used_bytes = 0
         self._blocks: list[_Block] = []
@@ -110,8 +113,8 @@ class PayloadMemory:
         self._block_by_array: dict[int, _Block] = {}
         self._used_entries: set[int] = set()
         self._queued: Container[int] = ()
-        self._unsent: dict[int, bool] = {}
-        """For each unsent message, whether it is staged. Otherwise it went by socket early."""
+        self._unsent: set[int] = set()
+        """The sequence numbers of the staged messages that have not been sent."""
         self._receivers: dict[int, int] = {}
         """The receiver of each staged message that has been sent."""
         self._views: dict[int, weakref.ref[AnyArray]] = {}
@@ -135,41 +138,40 @@ class PayloadMemory:
         self._add_block(start, vector, is_copy=False)
         return vector
 
-    def stage(self, sender: int, outgoing: Iterable[Outgoing], queued: Container[int]) -> list[Outgoing]:
+    def stage(self, sender: int, outgoing: Iterable[Outgoing], queued: Container[int]) -> None:
         """Make the payloads of newly enqueued messages available to their receivers.
+
+        A payload that does not fit stays with its sender until it is sent, so that its receivers share it.
 
         Args:
             sender: the node of this process.
             outgoing: the (destination, message) pairs.
             queued: the sequence numbers of the messages in the send queue, whose memory must not be reused.
                 The caller keeps this container up to date.
-
-        Returns:
-            The pairs that could not be staged, for example for lack of space. The caller must send them
-                through a socket at once.
         """
         self._queued = queued
         self._free_blocks(sender)
-        by_socket = []
-        for destination, message in outgoing:
-            if message.kind in STAGED_KINDS:
-                is_staged = self._unsent[message.sequence] = self._write_entry(sender, message)
-                if not is_staged:
-                    by_socket.append((destination, message))
-        return by_socket
+        for _, message in outgoing:
+            if message.kind not in STAGED_KINDS:
+                continue
+            if self._write_entry(sender, message):
+                self._unsent.add(message.sequence)
+            else:
+                self.stages_all[sender] = 0
 
     def send(self, destination: int, messages: Iterable[Message]) -> list[Message]:
-        """Mark ``messages`` as sent to ``destination``, and return those that ``stage`` has not handled."""
+        """Mark ``messages`` as sent to ``destination``, and return those that are not staged."""
         unhandled = []
         for message in messages:
             if message.kind not in STAGED_KINDS or message.sequence not in self._unsent:
                 unhandled.append(message)
-            elif self._unsent.pop(message.sequence):
+            else:
+                self._unsent.remove(message.sequence)
                 self._receivers[message.sequence] = destination
         return unhandled
 
     def stage_late(self, sender: int, destination: int, message: Message) -> bool:
-        """Stage and send a message that was enqueued before a resume, and return whether this succeeded.
+        """Stage and send a message that ``stage`` has not handled, and return whether this succeeded.
 
         The caller must then notify the receiver, which may already be waiting on its socket.
         """
@@ -238,8 +240,6 @@ class PayloadMemory:
 
     def _free_blocks(self, sender: int) -> None:
         """Free the entries and blocks that neither the sender nor a receiver needs any longer."""
-        if len(self._unsent) > MAX_ENTRIES:
-            self._unsent = {number: each for number, each in self._unsent.items() if number in self._queued}
         needed = []
         for block in self._blocks:
             while block.sequences and self._try_free_entry(sender, block.sequences[-1]):
@@ -265,7 +265,7 @@ class PayloadMemory:
             return False
         self._entry_ints[offset // 8] = _FREE
         self._used_entries.remove(offset)
-        self._unsent.pop(sequence, None)
+        self._unsent.discard(sequence)
         self._receivers.pop(sequence, None)
         return True
 

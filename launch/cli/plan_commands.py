@@ -65,6 +65,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     from decentral.launch.plan.engine_choice import choose_engines, describe_engines, fallback_notes
     from decentral.launch.plan.estimates.memory_plan import (
         describe_gpu_memory,
+        describe_growing_queues,
         describe_memory,
         measure_footprints,
         warn_about_memory,
@@ -141,6 +142,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         *map(Note, target_note(study)),
         *map(Note.warning, describe_unequal_jobs(study.jobs, study.experiment)),
         *suggest_threads(study.jobs, host_cores, inline=inline),
+        *describe_growing_queues(study.jobs, inline=inline),
         *memory_warnings,
     ]
     _show_verdict(study, notes)

@@ -256,6 +256,20 @@ class WorldSpec:
         return replace(self, compute=compute, compute_includes_steps=True)
 
 
+class Backlog(NamedTuple):
+    """What the delayed messages of a node hold at the end of a job, on average.
+
+    Attributes:
+        messages: the number of these messages.
+        models: their payloads, in models. A payload counts once for all its recipients.
+        grows: whether a send queue grows for as long as the job runs.
+    """
+
+    messages: float = 0.0
+    models: float = 0.0
+    grows: bool = False
+
+
 class Footprint(NamedTuple):
     """The sizes, apart from the model's, that determine a job's memory and work. The defaults are the lowest.
 
@@ -275,6 +289,8 @@ class Footprint(NamedTuple):
         received_models: the payload per node and round, in models.
         samples_per_round: the mean number of samples that a node trains on per round.
         rounds: the estimated number of rounds, or 0 if it is unknown.
+        connections: the number of nodes to which a node has sent by the end.
+        backlog: the messages that slow links or slow receivers keep in memory.
     """
 
     optimizer_bytes: int = 0
@@ -292,6 +308,8 @@ class Footprint(NamedTuple):
     received_models: float = 0.0
     samples_per_round: float = 0.0
     rounds: int = 0
+    connections: float = 0.0
+    backlog: Backlog = Backlog()
 
 
 @dataclass(frozen=True, eq=False)

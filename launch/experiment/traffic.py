@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -11,6 +12,7 @@ from decentral.launch.experiment import registry
 from decentral.launch.experiment.algorithm_traits import read_class_traits, read_traits
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.schema import Arm
+from decentral.messages import QueueRule
 
 SAMPLED_NODES = 64
 """Traffic is averaged over at most this many nodes. That suits any graph and is cheap for 1000 nodes."""
@@ -27,6 +29,60 @@ class RoundTraffic(NamedTuple):
     server_messages: float = 0.0
     server_models: float = 0.0
     """What a server sends, per node and round. Only an emulation measures it."""
+
+
+class Sending(NamedTuple):
+    """How a node fills its send queue in each round, averaged over the nodes.
+
+    Attributes:
+        messages: the number of messages.
+        models: their payloads, in multiples of the model size.
+        distinct_models: like ``models``, but a payload counts once for all its recipients.
+        queue: the queue rule, or None if the algorithm waits for messages, so that its queues stay short.
+        slots: the number of messages to one receiver that do not replace each other.
+        round_factor: the duration of a round, in multiples of the node's compute time.
+    """
+
+    messages: float = 0.0
+    models: float = 0.0
+    distinct_models: float = 0.0
+    queue: QueueRule | None = None
+    slots: int = 1
+    round_factor: float = 1.0
+
+    @property
+    def recipients(self) -> float:
+        """The number of messages that share a payload."""
+        return self.models / self.distinct_models if self.distinct_models else 1.0
+
+
+def calculate_sending(job: JobSpec, traffic: RoundTraffic) -> Sending:
+    """Return how a built-in algorithm sends its ``traffic``. An asynchronous one has a member ``queue``."""
+    algorithm = _build_algorithm(job)
+    round_factor = 1.0
+    if job.arm.algorithm.name == "epidemic_timeout" and job.world.compute.nominal_ns:
+        round_factor += algorithm.timeout_s * NS_PER_S / job.world.compute.nominal_ns
+    return Sending(
+        traffic.messages,
+        traffic.models,
+        distinct_models=min(1.0, traffic.models),
+        queue=getattr(algorithm, "queue", None),
+        slots=job.arm.fragments.count,
+        round_factor=round_factor,
+    )
+
+
+def count_peers(job: JobSpec) -> float:
+    """Return the number of nodes to which a node may send in the course of ``job``."""
+    topology, others = job.world.topology, job.arm.nodes - 1
+    if topology is None:
+        return 1 if job.world.server is not None and not job.world.has_coordinator else others
+    if getattr(topology, "dynamic", False) or topology.n < job.arm.nodes:
+        return others
+    sampled = range(0, topology.n, -(-topology.n // SAMPLED_NODES))
+    degree = fmean(len(topology.targets(i, 0, 0)) for i in sampled)
+    graphs = job.arm.fragments.count if job.world.synchronous else 1
+    return max(1, min(others, degree * graphs))
 
 
 def has_irregular_traffic(arm: Arm) -> bool:

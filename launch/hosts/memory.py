@@ -26,8 +26,14 @@ NODE_BYTES = 12 << 20
 """The memory of a node's process, apart from its models and messages."""
 INLINE_NODE_BYTES = 40 << 10
 """The memory of a node without a process of its own, apart from its models and messages."""
-MESSAGE_BYTES = 2500
+MESSAGE_BYTES = 1000
 """The memory of a message, apart from its payload."""
+PAIR_BYTES = 150
+"""The memory of the counters for two nodes that have exchanged a message."""
+CONNECTION_BYTES = 200
+"""What such a pair adds in a network with packets."""
+GROWING_QUEUES = "growing send queues"
+"""The part of an estimate that is proportional to the length of the job."""
 MAX_OVERESTIMATE = 1.4
 """The factor by which the estimate may exceed the real peak."""
 
@@ -55,6 +61,7 @@ class MemoryEstimate:
         trainer: what each CPU trainer needs, by purpose. Simultaneous jobs share the trainers.
         workers: the number of the job's workers on the host. Each of them can keep one trainer busy.
         max_trainers: the most CPU trainers that the host starts, for all its jobs together.
+        may_stop_early: whether the job stops at a target, so that its queues may stay much shorter.
     """
 
     own: Mapping[str, int]
@@ -63,6 +70,7 @@ class MemoryEstimate:
     trainer: Mapping[str, int] = field(default_factory=dict)
     workers: int = 0
     max_trainers: int = 1
+    may_stop_early: bool = False
 
     @property
     def parts(self) -> Counter[str]:
@@ -88,7 +96,10 @@ class MemoryEstimate:
 
         The launcher already has its memory. So has the data, unless it can be read from the disk again.
         """
-        return self.total - self.parts["launcher"] - self.parts["data"] > MAX_OVERESTIMATE * free_bytes
+        needed_bytes = self.total - self.parts["launcher"] - self.parts["data"]
+        if self.may_stop_early:
+            needed_bytes -= self.parts[GROWING_QUEUES]
+        return needed_bytes > MAX_OVERESTIMATE * free_bytes
 
 
 def estimate_memory(
@@ -127,7 +138,12 @@ def estimate_memory(
     own["messages"] = ceil(nodes * (payloads * sent + footprint.messages * MESSAGE_BYTES))
     if job.arm.fragments.count > 1 and job.arm.fragments.map in ("per_tensor", "global"):
         own["messages"] += _FRAGMENT_MAP_MODELS * sent
+    backlog = footprint.backlog
+    delayed_bytes = nodes * (backlog.models * sent + backlog.messages * MESSAGE_BYTES)
+    own[GROWING_QUEUES if backlog.grows else "delayed messages"] = ceil(delayed_bytes)
     if has_observer:
+        pair_bytes = PAIR_BYTES + CONNECTION_BYTES * job.world.network.settings.tcp
+        own["connections"] = ceil(all_nodes * footprint.connections * pair_bytes)
         own["evaluation snapshots"] = (
             all_nodes * _count_snapshots(job, inline=inline) + _CONSENSUS_MODELS
         ) * model
@@ -159,7 +175,9 @@ def estimate_memory(
     if job.arm.checkpoint.enabled:
         own["checkpoints"] = recorded
         recorded = 0
-    return MemoryEstimate(own, shared, recorded, trainer, nodes + 2, _count_max_trainers(job, cores))
+    max_trainers = _count_max_trainers(job, cores)
+    may_stop_early = job.world.stop_target is not None
+    return MemoryEstimate(own, shared, recorded, trainer, nodes + 2, max_trainers, may_stop_early)
 
 
 def _count_max_trainers(job: JobSpec, cores: int) -> int:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from decimal import ROUND_FLOOR, Context
 from ipaddress import ip_address
 from itertools import chain, product
+from math import floor
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -15,12 +17,19 @@ from decentral.host.facts import try_writing
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.hosts.hosts import Host, Hosts
 from decentral.launch.hosts.limits import OTHER_OPEN_FILES, limit_facts
-from decentral.launch.hosts.memory import MemoryEstimate, count_fitting_jobs, estimate_memory, format_bytes
+from decentral.launch.hosts.memory import (
+    GROWING_QUEUES,
+    MemoryEstimate,
+    count_fitting_jobs,
+    estimate_memory,
+    format_bytes,
+)
 from decentral.launch.hosts.software import find_version_mismatches
 from decentral.launch.placement.assignment import Placement, place_by_facts
 from decentral.launch.run_folder.disk_space import (
     estimate_disk_bytes,
 )
+from decentral.shell import quote_argument
 from decentral.system import CAN_FORK_AFTER_TORCH, collect_local_facts
 
 Facts: TypeAlias = Mapping[str, Any]
@@ -28,6 +37,7 @@ Facts: TypeAlias = Mapping[str, Any]
 
 REPORT_BYTES = 10 << 20
 DESCRIPTORS_PER_NODE = 3
+_MAX_NAMED_ARMS = 10
 
 
 def estimate_host_memory(
@@ -114,7 +124,7 @@ def describe_memory_shortage(job: JobSpec, facts: Facts, *, inline: bool) -> str
         return estimate_memory(job, count, inline=inline, cores=facts.get("cores", 1)).fit_trainers(free)
 
     needed = estimate(nodes)
-    remedies = []
+    remedies = [*_advise_shorter_job(job, needed, free)]
     fitting_nodes = bisect_left(range(1, nodes), free, key=lambda count: estimate(count).total)
     if fitting_nodes > 1:
         remedies.append(f"at most {fitting_nodes} nodes")
@@ -130,6 +140,43 @@ def describe_memory_shortage(job: JobSpec, facts: Facts, *, inline: bool) -> str
     return (
         f"{_state_need(job, nodes, needed, facts)}; use {', or '.join(remedies)}, or more memory with --hosts"
     )
+
+
+def _advise_shorter_job(job: JobSpec, needed: MemoryEstimate, free_bytes: int) -> Iterator[str]:
+    """Yield the limits with which ``job`` ends before its growing send queues exceed the memory, if any."""
+    growing_bytes = needed.parts[GROWING_QUEUES]
+    room_bytes = free_bytes - (needed.total - growing_bytes)
+    if not 0 < room_bytes < growing_bytes:
+        return
+    fraction = room_bytes / growing_bytes
+    run = job.arm.run
+    limits = []
+    if run.max_rounds is not None:
+        limits.append(f"run.max_rounds = {max(1, floor(run.max_rounds * fraction))}")
+    if run.time_limit_s is not None:
+        limit_s = Context(prec=2, rounding=ROUND_FLOOR).create_decimal(run.time_limit_s * fraction)
+        limits.append(f"run.time_limit_s = {limit_s:f}")
+    yield f"{' and '.join(limits)}, because the send queues grow until the job ends"
+
+
+def advise_other_arms(jobs: Iterable[JobSpec], facts: Facts, *, inline: bool) -> str:
+    """Return a clause that says how to run the arms that fit on this machine, or "" if all or none do."""
+    arms = {job.arm.name: job for job in jobs}
+    free_bytes = facts["memory_available"]
+    fitting = [
+        name
+        for name, job in arms.items()
+        if not estimate_local_memory(job, facts, inline=inline).clearly_exceeds(free_bytes)
+    ]
+    return _advise_selection(fitting, len(arms))
+
+
+def _advise_selection(fitting: Sequence[str], arm_count: int) -> str:
+    if len(fitting) in (0, arm_count):
+        return ""
+    options = [f"--arm {quote_argument(name)}" for name in fitting[:_MAX_NAMED_ARMS]]
+    more = " and so on" if len(fitting) > _MAX_NAMED_ARMS else ""
+    return f"; to run only the arms that fit, add {' '.join(options)}{more}"
 
 
 def _state_need(job: JobSpec, nodes: int, needed: MemoryEstimate, facts: Facts) -> str:
@@ -163,7 +210,7 @@ def check_local_resources(
     if not on_hosts:
         for job in {job.arm.name: job for job in jobs}.values():
             for problem in _check_whole_job(job, local_facts, inline=inline):
-                raise PreflightError(problem)
+                raise PreflightError(problem + advise_other_arms(jobs, local_facts, inline=inline))
     needed = REPORT_BYTES + sum(estimate_disk_bytes(job, job.arm.nodes) for job in jobs)
     if (free := local_facts["disk_free"]) < needed:
         raise PreflightError(
@@ -210,7 +257,11 @@ def check_facts(jobs: Iterable[JobSpec], hosts: Hosts, facts: Mapping[str, Facts
     """
     # Check every job, because the seed determines the nodes' regions, and how many rounds the fastest node
     # can complete.
-    return list(dict.fromkeys(chain(*(check_job_on_hosts(job, hosts, facts) for job in jobs))))
+    problems = {job: check_job_on_hosts(job, hosts, facts) for job in jobs}
+    refused = {job.arm.name for job in problems if problems[job]}
+    fitting = [*dict.fromkeys(job.arm.name for job in problems if job.arm.name not in refused)]
+    advice = _advise_selection(fitting, len(fitting) + len(refused))
+    return [problem + advice for problem in dict.fromkeys(chain(*problems.values()))]
 
 
 def check_job_on_hosts(
@@ -256,8 +307,9 @@ def _check_host(
     free_bytes = host_facts.get("memory_available")
     memory = estimate_host_memory(job, placement, host.name, inline=inline, free_bytes=free_bytes)
     if free_bytes is not None and memory.clearly_exceeds(free_bytes):
-        advice = "use more hosts, a lower share for this host, fewer nodes or a smaller model"
-        yield f"{_state_need(job, nodes, memory, host_facts)}; {advice}"
+        remedies = [*_advise_shorter_job(job, memory, free_bytes)]
+        remedies.append("more hosts, a lower share for this host, fewer nodes or a smaller model")
+        yield f"{_state_need(job, nodes, memory, host_facts)}; use {', or '.join(remedies)}"
     yield from _check_descriptors(job, host_facts, inline=inline)
     needed = estimate_disk_bytes(job, nodes)
     # A local host writes into the run folder, whose free space is checked separately.

@@ -35,7 +35,7 @@ from decentral.launch.placement.requirements import (
 from decentral.launch.placement.spread import find_eligible_hosts
 from decentral.launch.placement.spread_choice import choose_spread
 from decentral.launch.plan.advice.idle_cores import suggest_threads
-from decentral.launch.plan.estimates.memory_plan import warn_about_memory
+from decentral.launch.plan.estimates.memory_plan import describe_growing_queues, warn_about_memory
 from decentral.launch.plan.estimates.traffic import estimate_outgoing_bytes
 from decentral.launch.plan.plan_text import check_hosts
 from decentral.launch.process.signals import Interruption, raise_on_sigterm
@@ -207,6 +207,8 @@ def _check_resources(specs: Sequence[JobSpec], options: RunOptions, display: Pro
         check_hosts(specs, options.hosts, options.spread, inline=inline)
     facts = options.collect_local_facts()
     check_local_resources(specs, options.out, inline=inline, on_hosts=options.hosts is not None, facts=facts)
+    for note in describe_growing_queues(specs, inline=inline):
+        display.show(note)
     if options.hosts is None:
         for warning in warn_about_memory(specs, facts, inline=inline):
             display.show(warning)

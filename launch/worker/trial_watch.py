@@ -16,6 +16,7 @@ from decentral.installed import locate_user_code
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.run_folder.folder import JobFolder
 from decentral.launch.worker.checkpoint_guard import DISK_IS_SHORT, install_guard
+from decentral.launch.worker.sending_watch import SendingWatch
 from decentral.launch.worker.workload import Participant, Workload, build_participant
 from decentral.node.communicator import TimekeeperClient
 from decentral.node.node import Node
@@ -33,6 +34,7 @@ class TrialWatch:
         nan_origin: where a model first became NaN or infinite, or None.
         algorithm: an instance of the algorithm that no node runs.
         shared_state: watches that instance. All nodes share whatever changes in its reach.
+        sending: what the nodes have enqueued.
         copied_modules: see ``Workload.copied_modules``.
     """
 
@@ -40,6 +42,7 @@ class TrialWatch:
         self.nodes: list[NodeParts] = []
         self.nan_origin: str | None = None
         self.copied_modules: set[str] = set()
+        self.sending = SendingWatch()
         self.algorithm = job.world.build_algorithm(min(job.arm.train.step_counts, default=1))
         roots = {"the algorithm": self.algorithm}
         self.shared_state = HiddenStateWatch(
@@ -55,6 +58,7 @@ class TrialWatch:
         node = participant.node
         self.copied_modules = workload.copied_modules
         self.nodes.append(participant.parts)
+        self.sending.watch(node)
         for name in ("apply", "update"):
             setattr(node, name, partial(self._check_finite, node, getattr(node, name)))
         if replay_log is not None:

@@ -251,11 +251,9 @@ class WorkerProcess:
             )
         # Payloads for other hosts, and those that were enqueued before a resume, are not in shared memory.
         # An asynchronous node sends them only when the timekeeper asks for them.
-        emulation.timekeeper.payloads_staged = (
-            self.memory is not None
-            and self.load_command.resume is None
-            and (workload.world.synchronous or not self.load_command.multi_host)
-        )
+        is_local = workload.world.synchronous or not self.load_command.multi_host
+        if self.memory is not None and self.load_command.resume is None and is_local:
+            emulation.timekeeper.stages_all = self.memory.stages_all
         server = TimekeeperServer(self.sockets, self.listen, workload.n)
         agent.wait_for_start(server.endpoint)
         server.connect(self._read_address_table())

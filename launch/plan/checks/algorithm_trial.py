@@ -19,12 +19,13 @@ from decentral.debugging.trial_output import hold_output, show_held_output
 from decentral.errors import RunFailed, format_problem, join_with_and
 from decentral.launch.experiment.algorithm_traits import read_traits
 from decentral.launch.experiment.job_spec import JobSpec, WorldSpec
+from decentral.launch.experiment.traffic import Sending
 from decentral.launch.plan.estimates.dry_run import Prediction, emulate_trial, make_trial_job
 from decentral.launch.plan.isolation import run_isolated
 from decentral.launch.plan.problems import format_user_error
 from decentral.launch.worker.trial_watch import TrialWatch
 from decentral.node.tensors import has_two_orders
-from decentral.training.interfaces import size_of
+from decentral.training.interfaces import FLOAT_BYTES, size_of
 
 _DRIFT = 0.01
 _TRIAL_SAMPLES = 32
@@ -46,6 +47,7 @@ class Trial(NamedTuple):
         shared_variables: the variables that change and that the nodes of an inline job share.
         samples: how many samples a node had for its PyTorch functions, or None for all.
         output: what a failed trial has printed.
+        sending: how a node fills its send queue.
     """
 
     problem: str | None = None
@@ -56,6 +58,7 @@ class Trial(NamedTuple):
     shared_variables: tuple[str, ...] = ()
     samples: int | None = None
     output: str = ""
+    sending: Sending = Sending()
 
 
 _trials: WeakKeyDictionary[WorldSpec, Trial] = WeakKeyDictionary()
@@ -122,6 +125,31 @@ def _examine(short: JobSpec, long: JobSpec, timed: JobSpec | None) -> Trial:
         checkpoint_obstacle=watch.find_checkpoint_obstacle(),
         training_calls=first.training_calls,
         shared_variables=shared_variables,
+        sending=_summarize_sending(watch, first),
+    )
+
+
+def _summarize_sending(watch: TrialWatch, trial: Prediction) -> Sending:
+    """Return what a node has enqueued per round of ``trial``."""
+    world, sending = trial.job.world, watch.sending
+    made = trial.average_traffic("made")
+    if not made.bytes:
+        return Sending()
+    models = made.bytes / world.outline.model_bytes
+    rounds = trial.sums["rounds"]
+    repeated_models = sending.repeated_bytes / (FLOAT_BYTES * world.outline.parameters * max(1, rounds.sum()))
+    compute_s = max(map(world.compute.nominal_duration_ns, range(world.nodes))) / NS_PER_S
+    round_factor = trial.time_s / (max(1, rounds.max()) * compute_s)
+
+    waits = world.synchronous or sending.has_listened or read_traits(watch.algorithm).keeps_rounds
+    queue = max(sending.bytes_by_rule, key=sending.bytes_by_rule.__getitem__, default=None)
+    return Sending(
+        made.messages,
+        models,
+        distinct_models=max(models - repeated_models, models / world.nodes),
+        queue=None if waits or not round_factor else queue,
+        slots=len(sending.slots),
+        round_factor=float(round_factor),
     )
 
 

@@ -6,23 +6,38 @@ import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from math import ceil
+from math import ceil, expm1
 from statistics import fmean
 
 import numpy as np
 
 from decentral.launch.experiment.job_spec import Footprint, JobSpec
 from decentral.launch.experiment.registry import custom_module_name
-from decentral.launch.experiment.traffic import calculate_graph_traffic, calculate_traffic
-from decentral.launch.hosts.memory import estimate_gpu_bytes, format_bytes, may_use_gpu
+from decentral.launch.experiment.traffic import (
+    Sending,
+    calculate_graph_traffic,
+    calculate_sending,
+    calculate_traffic,
+    count_peers,
+)
+from decentral.launch.hosts.memory import (
+    GROWING_QUEUES,
+    estimate_gpu_bytes,
+    estimate_memory,
+    format_bytes,
+    may_use_gpu,
+)
 from decentral.launch.placement.requirements import (
     Facts,
+    advise_other_arms,
     count_local_jobs,
     describe_memory_shortage,
     estimate_local_memory,
 )
+from decentral.launch.plan.checks.data_checks import observe_trial
 from decentral.launch.plan.compose import SharedCache
 from decentral.launch.plan.engine_choice import Engines
+from decentral.launch.plan.estimates.backlog import estimate_backlog
 from decentral.launch.plan.estimates.durations import estimate_rounds
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.trainers.local import load_task
@@ -53,18 +68,43 @@ def measure_footprints(jobs: Sequence[JobSpec], engines: Engines) -> list[JobSpe
             engine = engines.get((job.arm.name, job.seed))
             loaded = load_task(job.training, tasks)
             footprint = _measure_training(job, loaded, engine.name if engine else None, cache)
-        settings = job.arm.model_dump_json(include={"nodes", "algorithm", "topology", "fragments"})
-        traffic = cache(partial(calculate_traffic, job), "traffic", settings)
-        if traffic is None and custom_module_name(job.arm.algorithm.name) is not None:
-            traffic = cache(partial(calculate_graph_traffic, job), "graph traffic", settings)
-        if traffic is not None:
-            footprint = footprint._replace(messages=traffic.messages, received_models=traffic.models)
-        footprints[job.arm.name] = footprint._replace(rounds=estimate_rounds(job) or job.round_bound)
+        sending = _find_sending(job, cache)
+        rounds = estimate_rounds(job) or job.round_bound
+        peers = count_peers(job)
+        footprints[job.arm.name] = footprint._replace(
+            messages=sending.messages,
+            received_models=sending.models,
+            rounds=rounds,
+            connections=_count_connections(peers, sending.messages * (rounds or 1)),
+            backlog=estimate_backlog(job, sending, peers),
+        )
     return [replace(job, footprint=footprints[job.arm.name]) for job in jobs]
 
 
 def _choose_one_per_arm(jobs: Sequence[JobSpec]) -> list[JobSpec]:
-    return list({job.arm.name: job for job in jobs}.values())
+    """Return the first job of each arm, which is the one that the checks have tried."""
+    first: dict[str, JobSpec] = {}
+    for job in jobs:
+        first.setdefault(job.arm.name, job)
+    return [*first.values()]
+
+
+def _find_sending(job: JobSpec, cache: SharedCache) -> Sending:
+    """Return what a node of ``job`` enqueues per round, as far as that is known without another emulation."""
+    trial = observe_trial(job, cache)
+    if trial is not None and trial.sending.messages:
+        return trial.sending
+    settings = job.arm.model_dump_json(include={"nodes", "algorithm", "topology", "fragments"})
+    traffic = cache(partial(calculate_traffic, job), "traffic", settings)
+    if custom_module_name(job.arm.algorithm.name) is None:
+        return Sending() if traffic is None else calculate_sending(job, traffic)
+    traffic = traffic or cache(partial(calculate_graph_traffic, job), "graph traffic", settings)
+    return Sending() if traffic is None else Sending(traffic.messages, traffic.models)
+
+
+def _count_connections(peers: float, messages: float) -> float:
+    """Return how many of its ``peers`` a node reaches if it sends ``messages`` to random ones."""
+    return -peers * expm1(-messages / peers)
 
 
 def _measure_training(job: JobSpec, loaded: LoadedTask, engine: str | None, cache: SharedCache) -> Footprint:
@@ -137,6 +177,22 @@ def describe_memory(jobs: Sequence[JobSpec], facts: Facts, *, inline: bool) -> I
         yield f"the free memory of this machine ({free}) limits the number of simultaneous jobs to {count}"
 
 
+def describe_growing_queues(jobs: Sequence[JobSpec], *, inline: bool) -> list[Note]:
+    """Return a note for each arm whose send queues grow without bound. The largest ones come first."""
+    growing = [job for job in _choose_one_per_arm(jobs) if job.footprint.backlog.grows]
+    estimates = {job: estimate_memory(job, job.arm.nodes, inline=inline) for job in growing}
+    growing.sort(key=lambda job: estimates[job].total, reverse=True)
+    notes = [
+        f'the send queues of arm "{job.arm.name}" grow until the job ends, because its links carry less than '
+        f"it enqueues; at the end, a job needs about {format_bytes(estimates[job].total)} of memory, "
+        f"of which {format_bytes(estimates[job].parts[GROWING_QUEUES])} are queued"
+        for job in growing[:_MAX_LISTED]
+    ]
+    if smaller := growing[_MAX_LISTED:]:
+        notes.append(f"the send queues also grow in {len(smaller)} of the arms that need less memory")
+    return [*map(Note, notes)]
+
+
 def describe_gpu_memory(jobs: Sequence[JobSpec]) -> Iterator[str]:
     """Yield the lines of a plan about the GPU memory of the ``jobs`` that may train on a GPU."""
     arm_jobs = _choose_one_per_arm(jobs)
@@ -169,5 +225,6 @@ def warn_about_memory(jobs: Sequence[JobSpec], facts: Facts, *, inline: bool) ->
             consequence = "this machine may run out of memory"
             if estimate.clearly_exceeds(facts["memory_available"]):
                 consequence = "decentral run would refuse to start on this machine"
-            return [Note.warning(f"{consequence}: {describe_memory_shortage(job, facts, inline=inline)}")]
+            shortage = describe_memory_shortage(job, facts, inline=inline)
+            return [Note.warning(f"{consequence}: {shortage}{advise_other_arms(jobs, facts, inline=inline)}")]
     return []

@@ -167,11 +167,11 @@ def prediction_tables(predictions: Sequence[Prediction]) -> list[tuple[str, Sequ
                 DASH if math.isnan(prediction.consensus) else f"{100 * prediction.consensus:.3g} %",
             ]
         )
-    outcome_columns = ("enqueued", "delivered", "replaced", "dropped")
+    outcome_columns = ("enqueued", "delivered", "replaced", "dropped", "queued")
     return [
         (
-            "Totals per job, as payload size and number of messages. Enqueued messages that are not "
-            "delivered, replaced or dropped are still in flight at the end.",
+            "Totals per job, as payload size and number of messages. 'queued' messages are still in "
+            "their send queues at the end, and the remaining enqueued messages are still in flight.",
             ("arm", "seed", "emulated time", "rounds", *outcome_columns, "emulated rounds"),
             totals,
         ),

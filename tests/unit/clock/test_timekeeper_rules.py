@@ -170,7 +170,7 @@ def test_message_can_be_replaced_after_training_but_not_after_it_was_taken(tag, 
 )
 def test_sender_is_asked_for_a_payload_only_if_the_receiver_lacks_it(eager, staged, pushed):
     timekeeper, _ = make_timekeeper(network(2), eager=eager)
-    timekeeper.payloads_staged = staged
+    timekeeper.stages_all = [staged] * len(timekeeper.stages_all)
     sends = request_until(0, 0, 1000, enqueue(0, make_message_info(1, 10, 0)))
     _, *updates = advance(timekeeper, sends, request_without_timeout(1, 0))
     assert updates == ([TransferUpdate(0, [], [0])] if pushed else [])
@@ -178,7 +178,7 @@ def test_sender_is_asked_for_a_payload_only_if_the_receiver_lacks_it(eager, stag
 
 def test_answer_is_requested_even_from_an_eager_node_with_staged_payloads():
     timekeeper, _ = make_timekeeper(network(2), eager=True)
-    timekeeper.payloads_staged = True
+    timekeeper.stages_all = [True] * len(timekeeper.stages_all)
     asks = request_without_timeout(0, 0, enqueue(0, make_message_info(1, 10, 0, Role.REQUEST)), tag=-2)
     grant, update = advance(timekeeper, asks, request_until(1, 0, 1000))
     assert (grant.node, grant.at_ns, grant.arrived) == (0, 20, [(1, -1)])

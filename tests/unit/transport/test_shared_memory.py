@@ -27,9 +27,8 @@ def _message(number: int, size: int = D, value: float = 0.0, kind: Kind = Kind.F
 
 def _try_send(memory: PayloadMemory, destination: int, message: Message) -> bool:
     """Stage and send a message from node 0, and return whether it fit into the shared memory."""
-    unstaged = memory.stage(0, [(destination, message)], ())
-    assert memory.send(destination, [message]) == []
-    return not unstaged
+    memory.stage(0, [(destination, message)], ())
+    return not memory.send(destination, [message])
 
 
 def test_staged_message_is_received_unchanged() -> None:
@@ -48,12 +47,13 @@ def test_staged_message_is_received_unchanged() -> None:
 def test_requests_replies_and_snapshots_go_by_socket() -> None:
     memory = PayloadMemory(3, 4 * D)
     request = _message(0, kind=Kind.REQUEST)
-    assert memory.stage(0, [(1, request)], ()) == []
+    memory.stage(0, [(1, request)], ())
     pong = _message(-1)  # the reply to a ping, which is created only when it is sent
     assert [each.sequence for each in memory.send(1, [request, pong])] == [0, -1]
-    assert memory.stage(0, [(1, _message(0))], ()) == []
+    memory.stage(0, [(1, _message(0))], ())
     snapshot = _message(0, kind=Kind.SNAPSHOT)  # for the observer, so it has no sequence number
     assert memory.send(2, [snapshot]) == [snapshot]
+    assert memory.stages_all.tolist() == [1, 1, 1]
 
 
 def test_full_memory_falls_back_to_sockets_until_space_is_freed() -> None:
@@ -66,6 +66,7 @@ def test_full_memory_falls_back_to_sockets_until_space_is_freed() -> None:
         )
         staged.append(shared.sequence)
     assert len(staged) == MODELS_PER_NODE
+    assert memory.stages_all.tolist() == [0, 1, 1]
     memory.take(0, staged[0])
     assert not _try_send(memory, 1, _message(next(numbers)))
     memory.take(0, staged[0] + 1)
@@ -80,10 +81,11 @@ def test_full_memory_falls_back_to_sockets_until_space_is_freed() -> None:
 
 def test_queued_payloads_are_kept_and_dropped_ones_are_freed() -> None:
     memory, size = PayloadMemory(2, 4 * D), D * (MODELS_PER_NODE - 1)
-    assert memory.stage(0, [(1, _message(0, size))], ()) == []
-    pending = (1, _message(1, size))
-    assert memory.stage(0, [pending], {0}) == [pending]
-    assert memory.stage(0, [(1, _message(2, size))], ()) == []
+    memory.stage(0, [(1, _message(0, size))], ())
+    memory.stage(0, [(1, _message(1, size))], {0})
+    assert memory.take(0, 1) is None
+    memory.stage(0, [(1, _message(2, size))], ())
+    assert memory.take(0, 2) is not None
 
 
 def test_message_is_not_staged_if_its_index_entry_is_in_use() -> None:
@@ -96,7 +98,7 @@ def test_message_is_not_staged_if_its_index_entry_is_in_use() -> None:
 
 def test_payloads_stay_intact_under_random_operations() -> None:
     rng = random.Random(1)
-    memory, number, refused = PayloadMemory(4, 4 * D), 0, 0
+    memory, number = PayloadMemory(4, 4 * D), 0
     queued: dict[int, tuple[int, Message]] = {}
     by_socket: set[int] = set()
     sent: dict[int, deque[Message]] = {receiver: deque() for receiver in (1, 2, 3)}
@@ -107,15 +109,13 @@ def test_payloads_stay_intact_under_random_operations() -> None:
             template = _message(number, rng.randrange(D), number)
             outgoing = [(to, template._replace(sequence=number + to)) for to in (0, 1, 2) if to]
             number += 3
-            unstaged = memory.stage(0, outgoing, queued)
-            refused += len(unstaged)
-            by_socket |= {message.sequence for _, message in unstaged}
+            memory.stage(0, outgoing, queued)
             queued |= {message.sequence: (to, message) for to, message in outgoing}
         elif action < 0.35:
             queued.clear()
         elif action < 0.7 and queued:
             to, message = queued.pop(rng.choice(list(queued)))  # messages may be sent out of order
-            assert memory.send(to, [message]) == []
+            by_socket |= {each.sequence for each in memory.send(to, [message])}
             sent[to].append(message)
         elif sent[receiver]:
             sent[receiver].rotate(rng.randrange(3))
@@ -123,7 +123,7 @@ def test_payloads_stay_intact_under_random_operations() -> None:
             taken = memory.take(0, message.sequence)
             assert (taken is None) == (message.sequence in by_socket)
             assert taken is None or taken.values.tolist() == message.values.tolist()
-    assert refused
+    assert by_socket
 
 
 def _stage_fragment(memory, number, receivers):

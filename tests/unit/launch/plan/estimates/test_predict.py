@@ -77,13 +77,14 @@ def predicted_totals(prediction: Prediction) -> dict[str, tuple[float, float]]:
 def logged_totals(folder: Path) -> dict[str, tuple[float, float]]:
     """Return the logged number of messages and bytes for each outcome, such as sent or dropped."""
     links = [line for line in events(folder / "network.jsonl") if line["event"] == "links"]
-    drops = ("dropped_flush", "dropped_abort", "dropped_loss", "dropped_end")
+    drops = ("dropped_flush", "dropped_abort", "dropped_loss")
+    fates = {**{fate: (fate,) for fate in MESSAGE_OUTCOMES[:3]}, "dropped": drops, "queued": ("dropped_end",)}
     return {
         fate: (
             sum(sum(line[name]) for line in links for name in names),
             sum(sum(line[f"{name}_bytes"]) for line in links for name in names),
         )
-        for fate, names in {**{fate: (fate,) for fate in MESSAGE_OUTCOMES[:3]}, "dropped": drops}.items()
+        for fate, names in fates.items()
     }
 
 
