@@ -595,9 +595,10 @@ class Timekeeper(Stateful):
         totals = self._links.totals(node_id)
         measured = None if self._links.meter is None else self._links.meter.take(node_id, at_ns)
         delays = None if self._links.tracker is None else self._links.tracker.take(node_id)
+        dropped = self._links.abandoned.pop(node_id, ())
         self._messages.append(
             AdvanceGrant(
-                node_id, at_ns, complete, arrived, served, started, totals, measured, delays, in_vain
+                node_id, at_ns, complete, arrived, served, started, totals, measured, delays, in_vain, dropped
             )
         )
         self._needed.update([request.requester for request in served])

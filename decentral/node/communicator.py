@@ -255,6 +255,7 @@ class Communicator(Stateful):
         "_node _client _eager _pushes_at_once _limit_ns payload_bytes flush_log _server _tentative "
         "was_complete was_in_vain answers_read_model _before_looks"
     )
+    NO_LONGER_SAVED: ClassVar[str] = "_flush"
     OPTIONAL: ClassVar[str] = "ages"
 
     ages: MessageAges | None = None
@@ -296,7 +297,6 @@ class Communicator(Stateful):
         self._puts: list[Enqueue] = []  # The enqueues that the timekeeper does not know yet.
         self._sequence = 0  # The sequence number of the next message.
         self._last_put_ns = 0
-        self._flush = (0, 0)  # the time of the last flush, and the first sequence number that it keeps
         self._send_buffer = SendBuffer()
         self._replies = SendBuffer()  # Computed answers whose transfers have not started.
         self._pending_answers: set[int] = set()  # Their transfers started before they were computed.
@@ -465,8 +465,6 @@ class Communicator(Stateful):
         self._last_put_ns = when_ns
         if self._before_looks is not None:  # Without the looks, this call would have withdrawn the bound.
             self._before_looks = self._now_ns, self._before_looks[1]
-        if queue == "flush":
-            self._flush = (when_ns, self._sequence)
         items, numbered, is_request = [], [], role is Role.REQUEST
         sizes: dict[int, int] = {}  # Messages of the same size share one integer in memory.
         for destination, message in outgoing:
@@ -484,9 +482,7 @@ class Communicator(Stateful):
             self._push(numbered)
         else:
             for item, (_, message) in zip(items, outgoing, strict=True):
-                self._send_buffer.put(
-                    item.sequence, (item.destination, message), until_flush=queue == "flush"
-                )
+                self._send_buffer.put(item.sequence, (item.destination, message))
 
     def request(self, destination: int, message: Message) -> int:
         """Enqueue ``message`` as a request that ``destination`` must answer.
@@ -655,8 +651,8 @@ class Communicator(Stateful):
         lookahead_ns = 0 if self.interrupted else self._lookahead_ns
         self._promised_ns = max(grant.at_ns, min(grant.at_ns + lookahead_ns, self._limit_ns))
         self.totals = grant.totals
-        if self._flush[0] <= grant.at_ns:
-            self._send_buffer.drop_flushed(before=self._flush[1])
+        for sequence in grant.dropped:
+            (self._send_buffer if sequence >= 0 else self._replies).discard(sequence)
         payloads = [self._wait_for_payload(sender, sequence) for sender, sequence in grant.arrived]
         if grant.delays:
             payloads = [

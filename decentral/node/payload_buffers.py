@@ -13,90 +13,32 @@ REQUEST_KINDS = (Kind.REQUEST, Kind.MODEL_REQUEST)
 
 
 class SendBuffer(Stateful):
-    """The payloads that a sender keeps until their transfers start on the emulated network.
+    """The payloads that a sender keeps until their transfers start, or until the network drops them."""
 
-    Some transfers never start, because the message is replaced in the send queue or lost. The timekeeper does
-    not report this, so the buffer must find such payloads itself. Messages with the same destination,
-    fragment and kind always start in the order of their sequence numbers. When one of them starts, the buffer
-    can therefore delete all earlier ones.
-    """
-
-    NOT_SAVED: ClassVar[str] = "_last _previous _flushed_before"
     NO_LONGER_SAVED: ClassVar[str] = "_order"
 
     def __init__(self) -> None:
         self._entries: dict[int, Outgoing] = {}
-        # The messages with the same destination, fragment and kind form a chain, which starts at the newest.
-        self._last: dict[tuple[int, int, Kind], int] = {}
-        self._previous: dict[int, int] = {}
-        self._flushed_before = 0
 
     def __contains__(self, sequence: object) -> bool:
         """Return whether the buffer still holds the payload of the message number ``sequence``."""
         return sequence in self._entries
 
-    def restore(self, state: Mapping[str, Any]) -> None:
-        super().restore(state)
-        for sequence, entry in [*self._entries.items()]:
-            self.put(sequence, entry)
-
-    def put(self, sequence: int, entry: Outgoing, *, until_flush: bool = False) -> None:
-        """Store the message number ``sequence`` until its transfer starts.
-
-        The message itself needs no number yet, so the entries for all its receivers can share it. With
-        ``until_flush``, a message that never starts stays until the next flush, and needs no chain.
-        """
+    def put(self, sequence: int, entry: Outgoing) -> None:
+        """Store the message number ``sequence``. It needs no number yet, so its receivers can share it."""
         self._entries[sequence] = entry
-        if until_flush:
-            return
-        key = _ordering_key(entry)
-        if key in self._last:
-            self._previous[sequence] = self._last[key]
-        self._last[key] = sequence
 
     def take(self, sequence: int) -> Outgoing | None:
-        """Remove the message number ``sequence`` and return it with that number, or None if it is not here.
-
-        Earlier messages with the same destination, fragment and kind are deleted, because they will never be
-        sent.
-        """
+        """Remove the message number ``sequence`` and return it with that number, or None if it is not here."""
         entry = self._entries.pop(sequence, None)
         if entry is None:
             return None
-        key = _ordering_key(entry)
-        if self._last.get(key) == sequence:
-            del self._last[key]
-        earlier = sequence
-        while earlier in self._previous:
-            earlier = self._previous.pop(earlier)
-            self._entries.pop(earlier, None)
         destination, message = entry
         return destination, message.numbered(sequence)
 
-    def drop_flushed(self, before: int) -> None:
-        """Delete the messages with a sequence number below ``before``, because the send queue was flushed.
-
-        Requests to other nodes are kept, because a flush does not drop them.
-        """
-        if before <= self._flushed_before:
-            return
-        self._flushed_before = before
-        if next(iter(self._entries), before) < before:
-            kept = self._entries = {
-                sequence: entry
-                for sequence, entry in self._entries.items()
-                if sequence >= before or entry[1].kind in REQUEST_KINDS
-            }
-            self._last = {key: sequence for key, sequence in self._last.items() if sequence in kept}
-            self._previous = {later: earlier for later, earlier in self._previous.items() if later in kept}
-
-
-def _ordering_key(entry: Outgoing) -> tuple[int, int, Kind]:
-    """Return the (destination, fragment, kind) of a message.
-
-    Messages with the same key are always sent in the order of their sequence numbers.
-    """
-    return entry[0], entry[1].fragment, entry[1].kind
+    def discard(self, sequence: int) -> None:
+        """Delete the message number ``sequence``, if it is still here."""
+        self._entries.pop(sequence, None)
 
 
 class ReceiveBuffer(Stateful):

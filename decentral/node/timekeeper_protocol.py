@@ -111,6 +111,7 @@ class AdvanceGrant(NamedTuple):
         measured: The details for an algorithm with ``measures_links``, and otherwise None.
         delays: The delays of the messages in ``arrived``, or None if the network does not record them.
         in_vain: Whether the wait has ended because all nodes were waiting, and no message was under way.
+        dropped: The sequence numbers of the node's messages that will never arrive, and need no payload.
     """
 
     node: int
@@ -123,6 +124,7 @@ class AdvanceGrant(NamedTuple):
     measured: Measurements | None = None
     delays: list[Delays] | None = None
     in_vain: bool = False
+    dropped: Sequence[int] = ()
 
 
 class TransferUpdate(NamedTuple):

@@ -32,14 +32,19 @@ class _Load(NamedTuple):
         round_s: the duration of each sender's round, as a column.
         duration_s: for how long each sender sends, as a column.
         rates: the messages per second from each sender to one peer that is like each receiver.
-        peers_per_receiver: how many of a sender's peers each sampled receiver stands for.
+        peers: the number of nodes to which a sender may send.
     """
 
     nodes: IntArray
     round_s: AnyArray
     duration_s: AnyArray
     rates: AnyArray
-    peers_per_receiver: float
+    peers: float
+
+    @property
+    def peers_per_receiver(self) -> float:
+        """How many of a sender's peers each sampled receiver stands for."""
+        return self.peers / (len(self.nodes) - 1)
 
 
 def estimate_backlog(job: JobSpec, sending: Sending, peers: float) -> Backlog:
@@ -79,7 +84,7 @@ def _find_load(job: JobSpec, sending: Sending, peers: float) -> _Load:
     round_s = compute_s * sending.round_factor
     duration_s = np.minimum((run.max_rounds or np.inf) * round_s, run.time_limit_s or np.inf)
     rates = sending.messages / peers / round_s * (1 - np.eye(count))
-    return _Load(nodes, round_s, duration_s, rates, peers / (count - 1))
+    return _Load(nodes, round_s, duration_s, rates, peers)
 
 
 def _sample_networks(job: JobSpec, duration_s: float) -> list[NetworkModel]:
@@ -143,17 +148,17 @@ def _apply_queue_rule(
     lag_s = load.duration_s * (1 - served)
     if sending.queue == "backlog":
         return lag_s, np.ones_like(lag_s)
+    # Otherwise, the transfers in progress remain. With "newest", so does a queued message for each slot.
     interval_s = np.divide(1, load.rates * served, out=np.zeros_like(lag_s), where=load.rates > 0)
-    if sending.queue == "newest":
-        # A sender keeps its replaced payloads until the next transfer with their receiver and slot starts.
-        return np.minimum(lag_s, sending.slots * interval_s), np.ones_like(lag_s)
-    # After a flush, only the transfers in progress remain.
-    lag_s = np.minimum(lag_s, interval_s)
     concurrency = job.world.network.settings.concurrency
     if concurrency == "all":
         concurrency = job.arm.nodes
-    transfers = min(1.0, concurrency / (load.peers_per_receiver * (len(load.nodes) - 1)))
-    return lag_s, transfers / np.maximum(load.rates * lag_s, transfers)
+    remaining = min(1.0, concurrency / load.peers)
+    lag_s = np.minimum(lag_s, interval_s)
+    if sending.queue == "newest":
+        # The queued messages are those of the latest round, unless a round reaches only some of the peers.
+        remaining += sending.slots * max(0.0, 1 - sending.messages / (sending.slots * load.peers))
+    return lag_s, remaining / np.maximum(load.rates * lag_s, remaining)
 
 
 def _count_live_rounds(lags: AnyArray, staying: AnyArray, recipients: float) -> AnyArray:

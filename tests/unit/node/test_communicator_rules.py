@@ -69,18 +69,15 @@ def test_failed_peer_is_given_up_exactly_at_its_time():
     assert [losses.is_silent(7), losses.is_silent(7)] == [False, True]
 
 
-def test_send_buffer_keeps_what_can_still_be_sent():
-    request = message(0)._replace(kind=Kind.REQUEST)
-    entries = [(1, message(0)), (2, message(0)), (1, message(0, k=1)), (1, request), (1, message(0))]
+def test_send_buffer_numbers_a_shared_message_when_it_is_taken():
+    shared = message(0)
     buffer = SendBuffer()
-    for sequence, entry in enumerate(entries):
-        buffer.put(sequence, entry)
-    assert buffer.take(4) == (1, entries[4][1]._replace(sequence=4))
-    assert [sequence for sequence in range(5) if sequence in buffer] == [1, 2, 3]
-    buffer.drop_flushed(before=2)
-    assert [sequence for sequence in range(5) if sequence in buffer] == [2, 3]
-    buffer.drop_flushed(before=5)
-    assert [sequence for sequence in range(5) if sequence in buffer] == [3]
+    for sequence in range(3):
+        buffer.put(sequence, (sequence + 1, shared))
+    buffer.discard(0)
+    assert buffer.take(2) == (3, shared._replace(sequence=2))
+    assert buffer.take(0) is None
+    assert [sequence for sequence in range(3) if sequence in buffer] == [1]
 
 
 def test_receive_buffer_keeps_what_can_still_arrive():
