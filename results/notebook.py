@@ -322,8 +322,7 @@ class Results:
         options: dict[str, Any] = {"at": point_column, "new": curves.fresh_column, "scale": curves.scale}
         has_earlier_curves = bool(axes.lines)
         drawn = []
-        for arm, style, _ in iterate_arms(run, table):
-            rows = select_drawn_rows(run, table, arm)
+        for arm, style, rows in iterate_arms(run, select_drawn_rows(run, table)):
             may_change_color = has_earlier_curves and arm not in run.colors
             new_style = avoid_used_color(style, axes) if may_change_color else style
             drawn.append(

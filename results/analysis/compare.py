@@ -30,6 +30,7 @@ from decentral.results.analysis.counted_nodes import select_counted_rows
 from decentral.results.analysis.recorded import average_last_values, list_field_columns
 from decentral.results.analysis.round_curves import select_first_per_round
 from decentral.results.analysis.statistics import Estimate, Floats, average_over_seeds
+from decentral.results.reading.row_groups import RowGroups
 from decentral.results.reading.run_data import JOB, NODE, Run
 from decentral.results.reading.scenarios import group_arms
 
@@ -232,8 +233,8 @@ def compare_arms(run: Run) -> pd.DataFrame:
     table[counts] = table[counts].fillna(0).astype(np.int64)
     bases = dict(zip(counted["arm"], counted["basis"], strict=True))
     table["basis"] = [bases.get(arm, NO_EVALUATION) for arm in table["arm"]]
-    numbers = [counted.loc[counted["arm"] == arm, "seed"] for arm in table["arm"]]
-    table["counted"] = [", ".join(str(number) for number in seeds) for seeds in numbers]
+    numbers = RowGroups(counted[JOB], "arm")
+    table["counted"] = [", ".join(map(str, numbers[arm]["seed"])) for arm in table["arm"]]
     times = seeds[[*JOB, "below_target_s", "time_to_target"]].set_axis([*JOB, "below_s", "time_s"], axis=1)
     times["time_s"] = times["time_s"].mask(times["arm"].isin(target_times.list_cut_off_arms(run)))
     reached = target_times.summarize_time_to_target(
@@ -256,10 +257,12 @@ def _estimate_target_costs(run: Run) -> pd.DataFrame:
         traffic = target_times.collect_bounds(costs, "bytes_to_target")
         rounds = target_times.collect_bounds(costs, "rounds_to_target")
         baselines = find_baselines(run, target.value)
+        seed_times = target_times.collect_seed_times(costs)
         for arm, times in target_times.collect_bounds(costs).items():
             ratio = Estimate()
             if arm in baselines:
-                ratio = statistics.estimate_ratio(target_times.bound_time_ratios(costs, arm, baselines[arm]))
+                ratios = target_times.bound_time_ratios(seed_times, arm, baselines[arm])
+                ratio = statistics.estimate_ratio(ratios)
             rows[arm] = [*statistics.estimate_cost(times), *statistics.estimate_cost(traffic[arm]), *ratio]
             rows[arm] += statistics.estimate_cost(rounds[arm])
     return pd.DataFrame(list(rows.values()), list(rows), list(TARGET_ESTIMATES), dtype=np.float64)
@@ -294,7 +297,7 @@ def select_counted_jobs(run: Run) -> pd.DataFrame:
     """
     seeds = summarize_jobs(run)
     rounds = metrics.aggregate_by_round(run)
-    rounds = rounds[rounds["complete"]]
+    rounds_by_arm = RowGroups(rounds[rounds["complete"]], "arm")
     parts = []
     for arm, group in seeds.groupby("arm", observed=True, sort=True):
         finished = group[group["basis"] == FINAL]
@@ -305,7 +308,7 @@ def select_counted_jobs(run: Run) -> pd.DataFrame:
         elif len(finished):
             parts.append(finished)
         elif len(started):
-            curves = rounds[(rounds["arm"] == arm)]
+            curves = rounds_by_arm[arm]
             seeds_per_round = curves.groupby("round")["seed"].nunique()
             common = seeds_per_round.index[seeds_per_round == len(started)]
             if len(common):
@@ -366,17 +369,21 @@ def order_arms(run: Run) -> pd.DataFrame:
     return compare_arms(run) if run.keeps_order or run.is_untrained else rank_arms(run, compare_arms(run))
 
 
-def _subtract_by_seed(first: pd.Series[float], second: pd.Series[float]) -> Floats:
-    """Return ``first - second`` for each seed that both series have."""
-    first, second = first.align(second, join="inner")
-    return statistics.subtract(np.asarray(first, np.float64), np.asarray(second, np.float64))
+def _subtract_by_seed(first: pd.DataFrame, second: pd.DataFrame) -> dict[str, Floats]:
+    """Return ``first - second`` for each ``PAIRED`` statistic, over the seeds in both tables' index."""
+    first, second = first.align(second, join="inner", axis=0)
+    return {
+        name: statistics.subtract(first[name].to_numpy(np.float64), second[name].to_numpy(np.float64))
+        for name in PAIRED
+    }
 
 
-def compare_pairs(run: Run) -> pd.DataFrame:
+def compare_pairs(run: Run, *, only_first: bool = False) -> pd.DataFrame:
     """Return the paired differences between all pairs of arms, over the seeds that both arms have.
 
     With the same seed, all arms have the same data, initial model and random topology. The difference
-    therefore varies less between seeds than the arms' own results do.
+    therefore varies less between seeds than the arms' own results do. With ``only_first``, the result has
+    only the pairs of the first arm that can be compared with another arm.
 
     Returns:
         One row per pair and ``PAIRED`` statistic, with ``arm_a``, ``arm_b``, ``statistic``, ``n`` (shared
@@ -391,13 +398,13 @@ def compare_pairs(run: Run) -> pd.DataFrame:
         arm: (group["basis"].iloc[0], None if (group["basis"] == FINAL).all() else group["round"].max())
         for arm, group in values.groupby("arm", observed=True, sort=True)
     }
+    pairs = [(arm_a, arm_b) for arm_a, arm_b in combinations(bases, 2) if bases[arm_a] == bases[arm_b]]
+    if only_first:
+        pairs = [(arm_a, arm_b) for arm_a, arm_b in pairs if arm_a == pairs[0][0]]
+    results = RowGroups(values.set_index("seed")[["arm", *PAIRED]], "arm")
     rows = []
-    for arm_a, arm_b in combinations(bases, 2):
-        if bases[arm_a] != bases[arm_b]:
-            continue
-        sides = [values[values["arm"] == arm].set_index("seed") for arm in (arm_a, arm_b)]
-        for name in PAIRED:
-            difference = _subtract_by_seed(sides[0][name], sides[1][name])
+    for arm_a, arm_b in pairs:
+        for name, difference in _subtract_by_seed(results[arm_a], results[arm_b]).items():
             mean, half_width = statistics.t_interval(difference)
             separated = statistics.is_positive(difference) or statistics.is_positive(-difference)
             rows.append(

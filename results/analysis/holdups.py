@@ -21,6 +21,7 @@ import pandas as pd
 
 from decentral import AnyArray
 from decentral.results.analysis.bottlenecks import measure_utilization
+from decentral.results.reading.row_groups import RowGroups
 from decentral.results.reading.run_data import JOB, Job, Run
 
 _MOMENTS = 8192
@@ -61,13 +62,12 @@ def find_holdups(run: Run, jobs: Sequence[Job]) -> Iterator[tuple[Job, list[Hold
     """Yield each of ``jobs`` from ``list_waiting_jobs`` with its culprits, starting with the worst."""
     if not jobs:
         return
-    positions: Any = run.waits.groupby(JOB, observed=True).indices
-    links = measure_utilization(run)
+    waits = RowGroups(run.waits, JOB)
+    links = RowGroups(measure_utilization(run), JOB)
     for job in jobs:
-        waits = run.waits.iloc[positions[job.arm, job.seed]]
-        job_links = links[(links["arm"] == job.arm) & (links["seed"] == job.seed)].set_index("node")
+        job_links = links[job.arm, job.seed].set_index("node")
         loads = job_links[["upload", "download"]].reindex(range(job.nodes + 1)).fillna(0.0)
-        yield job, _rank_culprits(_trace_moments(waits, loads))
+        yield job, _rank_culprits(_trace_moments(waits[job.arm, job.seed], loads))
 
 
 def _rank_culprits(moments: pd.DataFrame) -> list[Holdup]:

@@ -14,6 +14,7 @@ import pandas as pd
 
 from decentral.results.analysis.metrics import select_last_counters
 from decentral.results.analysis.statistics import Floats
+from decentral.results.reading.row_groups import RowGroups
 from decentral.results.reading.run_data import JOB, Job, Run
 
 
@@ -26,22 +27,24 @@ def measure_offline_waits(run: Run) -> dict[str, float]:
         return {}
     outages: Any = dict(iter(run.away.groupby(JOB, observed=True)))
     ends_s: Any = select_last_counters(run).groupby(JOB, observed=True)["time_s"].max()
+    rounds = RowGroups(run.rounds, JOB)
+    server_rounds = RowGroups(run.server_rounds, JOB)
     seconds: dict[str, Floats] = {}
     for job in run.jobs:
         key = job.arm, job.seed
         if job.complete and key in outages and key in ends_s and job.arm not in run.centralized_arms:
-            seconds[job.arm] = seconds.get(job.arm, 0) + _sum_job_waits(run, job, outages[key], ends_s[key])
+            logged = server_rounds[key] if job.evaluates_server else rounds[key]
+            waits_s = _sum_job_waits(run, job, logged, outages[key], ends_s[key])
+            seconds[job.arm] = seconds.get(job.arm, 0) + waits_s
     return {arm: waited_s / online_s for arm, (waited_s, online_s) in seconds.items() if online_s > 0}
 
 
-def _sum_job_waits(run: Run, job: Job, away: pd.DataFrame, end_s: float) -> Floats:
+def _sum_job_waits(run: Run, job: Job, logged: pd.DataFrame, away: pd.DataFrame, end_s: float) -> Floats:
     """Return the seconds that the nodes of ``job`` waited for offline nodes, and that they were online."""
     away = away[away["from_s"] < end_s]
     periods = np.column_stack([away["from_s"], away["until_s"].fillna(end_s).clip(upper=end_s)])
     returns_s = np.append(0.0, np.sort(periods[:, 1]))
     all_periods = _merge_periods(periods)
-    logged = run.server_rounds if job.evaluates_server else run.rounds
-    logged = logged[(logged["arm"] == job.arm) & (logged["seed"] == job.seed)]
     positions: Any = logged.groupby("node").indices
     times = logged[["time_s", "train_s"]].to_numpy(dtype=np.float64)
     compute_s = run.network.headers.get((job.arm, job.seed), {}).get("compute_s") or [0.0] * job.nodes

@@ -8,6 +8,7 @@ from typing import Any
 import pandas as pd
 
 from decentral.errors import format_number
+from decentral.results.reading.row_groups import RowGroups
 from decentral.results.reading.run_data import JOB, Job, Run
 from decentral.results.reading.scenarios import map_base_arms
 
@@ -40,9 +41,14 @@ def describe_server_links(run: Run) -> list[str]:
         return []
     bases = map_base_arms(run.resolved)
     links: dict[tuple[str, str], list[tuple[float, float]]] = {}
+    uplinks = RowGroups(run.network.uplinks, JOB)
+    server_links = RowGroups(run.network.servers, JOB)
     for job in run.jobs:
         if "server" in headers.get((job.arm, job.seed), {}) and job.arm not in run.centralized_arms:
-            for key, values in _find_unequal_links(run, job).items():
+            unequal = _find_unequal_links(
+                run, job, uplinks[job.arm, job.seed], server_links[job.arm, job.seed]
+            )
+            for key, values in unequal.items():
                 links.setdefault((bases.get(job.arm, job.arm), key), []).append(values)
     sentences = []
     for (arm, key), pairs in links.items():
@@ -57,28 +63,29 @@ def describe_server_links(run: Run) -> list[str]:
     return sentences
 
 
-def _find_unequal_links(run: Run, job: Job) -> dict[str, tuple[float, float]]:
+def _find_unequal_links(
+    run: Run, job: Job, uplinks: pd.DataFrame, servers: pd.DataFrame
+) -> dict[str, tuple[float, float]]:
     """Return the server's and the best node's value of each key in which their links differ."""
     header = run.network.headers[job.arm, job.seed]
     settings = run.settings.get(job.arm, {}).get("algorithm", {}).get("settings", {})
     pair_mbps = header.get("pair_bps", [inf])[-1] / 1e6
-    upload_mbps = _find_best_mbps(run.network.uplinks, job, "mean_upload_bps", "rate_bps")
-    download_mbps = _find_best_mbps(run.network.uplinks, job, "mean_download_bps", "downlink_bps")
+    upload_mbps = _find_best_mbps(uplinks, "mean_upload_bps", "rate_bps")
+    download_mbps = _find_best_mbps(uplinks, "mean_download_bps", "downlink_bps")
     fast = {
         "server_upload_mbps": min(upload_mbps, pair_mbps),
         "server_download_mbps": min(download_mbps, pair_mbps),
         "server_latency_ms": 1000 * header.get("latency_s", [0.0])[0],
     }
     links = {key: (settings[key], fast[key]) for key in _LINKS if isinstance(settings.get(key), int | float)}
-    server_mbps = _find_best_mbps(run.network.servers, job, "mean_upload_bps", "rate_bps")
+    server_mbps = _find_best_mbps(servers, "mean_upload_bps", "rate_bps")
     if job.complete and server_mbps > upload_mbps:  # Neither stragglers nor a timeline slow down a server.
         links.setdefault("server_upload_mbps", (server_mbps, upload_mbps))
     return {key: values for key, values in links.items() if not isclose(*values, rel_tol=_LINK_TOLERANCE)}
 
 
-def _find_best_mbps(links: pd.DataFrame, job: Job, mean: str, initial: str) -> float:
-    """Return the highest bandwidth of the job's ``links`` in the column ``mean``, which older logs lack."""
-    links = links[(links["arm"] == job.arm) & (links["seed"] == job.seed)]
+def _find_best_mbps(links: pd.DataFrame, mean: str, initial: str) -> float:
+    """Return the highest bandwidth of a job's ``links`` in the column ``mean``, which older logs lack."""
     rates_bps = links[mean].fillna(links[initial]).fillna(inf)
     return float(max(rates_bps, default=inf) / 1e6)
 

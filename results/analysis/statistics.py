@@ -73,12 +73,17 @@ def average_over_seeds(frame: pd.DataFrame, by: list[str], values: list[str]) ->
             its column, and each half-width as ``<name>_ci`` (NaN with fewer than ``MIN_SEEDS_FOR_CI`` seeds).
             A value that is NaN for one seed is NaN for the whole group.
     """
-    groups = frame.groupby(by, observed=True, sort=True)
-    n = groups.size().rename("n")
-    has_all_seeds = groups[values].count().eq(n, axis=0)
-    means = groups[values].mean().where(has_all_seeds)
-    half_widths = groups[values].std(ddof=1).mul(_t_quantiles(n.to_numpy()), axis=0).div(np.sqrt(n), axis=0)
-    return pd.concat([n, means, half_widths.where(has_all_seeds).add_suffix("_ci")], axis=1).reset_index()
+    groups = frame.groupby(by, observed=True, sort=True)[values]
+    sizes = groups.size()
+    n = sizes.to_numpy()[:, None]
+    has_all_seeds = groups.count().to_numpy() == n
+    means = groups.mean().to_numpy(np.float64)
+    half_widths = groups.std(ddof=1).to_numpy(np.float64) * _t_quantiles(n) / np.sqrt(n)
+    columns = {"n": n[:, 0]}
+    for suffix, results in (("", means), ("_ci", half_widths)):
+        for name, column in zip(values, np.where(has_all_seeds, results, np.nan).T, strict=True):
+            columns[name + suffix] = column
+    return pd.DataFrame(columns, sizes.index).reset_index()
 
 
 def confidence_interval(seeds: Floats) -> tuple[float, float]:

@@ -31,6 +31,7 @@ from decentral.results.analysis.setting_words import format_setting
 from decentral.results.analysis.target_times import list_cut_off_arms
 from decentral.results.analysis.winners import find_winners
 from decentral.results.reading.read import read_run
+from decentral.results.reading.row_groups import RowGroups
 from decentral.results.reading.run_data import JOB, TUNING_FOLDER, Run
 from decentral.results.reading.scenarios import (
     CONCURRENCY_KEY,
@@ -156,12 +157,13 @@ def list_trials(run: Run) -> tuple[Trial, ...]:
     )
     pick_best = np.fmin if run.metric.higher_is_better is False else np.fmax
     table["avg_model_best"] = pick_best(table["avg_model_best"], table["avg_model"])  # the final evaluation
+    jobs = RowGroups(table, "arm")
     result = []
     for name, arm in map_base_arms(run.resolved).items():
         if name not in run.arms:
             continue
         values = read_swept_values(run.resolved, name)
-        variant_jobs = table[table["arm"] == name]
+        variant_jobs = jobs[name]
         ended = variant_jobs[variant_jobs["basis"].isin([FINAL, STOPPED])]
         names = ("node_avg", "time_to_target", "node_std", "consensus", "node_avg_best", "avg_model_best")
         seeds = {column: ended[column].to_numpy(dtype=np.float64) for column in names}

@@ -8,10 +8,12 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.image import AxesImage
 
 from decentral.results.analysis.bottlenecks import list_participants
 from decentral.results.plots.style import iterate_arms, new_figure
-from decentral.results.reading.run_data import Run
+from decentral.results.reading.row_groups import RowGroups
+from decentral.results.reading.run_data import JOB, NODE, Run
 
 MAX_CELLS = 64
 """With more nodes, a row or column of the map stands for several nodes."""
@@ -37,11 +39,12 @@ def average_deliveries(links: pd.DataFrame, cells: pd.Series) -> pd.DataFrame:
 
 def plot_delivery_map(run: Run) -> Figure | None:
     """Plot the delivered payload between all senders and receivers, for the first seed of each arm."""
-    links, panels = run.network.links, []
+    links = run.network.links[[*NODE, "to", "delivered_bytes"]]
+    deliveries = RowGroups(links[links["delivered_bytes"] > 0], JOB)
+    panels = []
     for arm, style, nodes in iterate_arms(run, list_participants(run)):
         seed = nodes["seed"].min()
-        is_in_job = (links["arm"] == arm) & (links["seed"] == seed)
-        delivered = links.loc[is_in_job & (links["delivered_bytes"] > 0), ["node", "to", "delivered_bytes"]]
+        delivered = deliveries[arm, seed]
         if len(delivered):
             panels.append((style.label, group_nodes(nodes[nodes["seed"] == seed]), delivered))
     if not panels:
@@ -51,22 +54,37 @@ def plot_delivery_map(run: Run) -> Figure | None:
     for axes, (label, nodes, delivered) in zip(all_axes, panels, strict=True):
         megabytes = average_deliveries(delivered, nodes["cell"]) / 1e6
         image = axes.imshow(megabytes, cmap="Blues", vmin=0, interpolation="none")
-        bar = figure.colorbar(image, ax=axes, shrink=0.8)
-        bar.set_label("delivered (MB)", fontsize=8)
-        bar.ax.tick_params(labelsize=7)
-        axes.set_title(label, fontsize=8.5, wrap=True)
+        _add_colorbar(figure, axes, image)
+        # Without y, matplotlib measures all tick labels again whenever it places the title.
+        axes.set_title(label, y=1.0, fontsize=8.5, wrap=True)
         _label_cells(axes, nodes)
     return figure
+
+
+def _add_colorbar(figure: Figure, axes: Axes, image: AxesImage) -> None:
+    """Add the scale of ``image`` beside ``axes``, with an image of the colors in place of the usual mesh.
+
+    For an SVG or PDF file, matplotlib would rasterize each mesh on a canvas as large as the whole figure.
+    """
+    bar = figure.colorbar(image, ax=axes, shrink=0.8)
+    assert bar.solids is not None
+    bar.solids.remove()
+    colors = image.cmap(np.arange(image.cmap.N)[:, None])
+    bar.ax.imshow(
+        colors, aspect="auto", interpolation="none", origin="lower", extent=(0, 1, *image.get_clim())
+    )
+    bar.set_label("delivered (MB)", fontsize=8)
+    bar.ax.tick_params(labelsize=7)
 
 
 def _label_cells(axes: Axes, nodes: pd.DataFrame) -> None:
     """Label the cells with their first nodes, and separate the classes by lines."""
     first_nodes = nodes.reset_index().groupby("cell")["node"].first()
     ticks = first_nodes[:: math.ceil(len(first_nodes) / _MAX_TICKS)]
-    axes.set_xticks(ticks.index, map(str, ticks), rotation=90)
-    axes.set_yticks(ticks.index, map(str, ticks))
     axes.tick_params(labelsize=7, length=2)
     axes.grid(visible=False)
+    axes.set_xticks(ticks.index, map(str, ticks), rotation=90)
+    axes.set_yticks(ticks.index, map(str, ticks))
     starts = nodes.groupby("rate_class", observed=True)["cell"].min()
     for start in starts.iloc[1:]:
         axes.axhline(start - 0.5, color="#D55E00", linewidth=0.8)

@@ -48,6 +48,7 @@ from decentral.results.plots.style import (
     try_log_y,
     widen_flat_y,
 )
+from decentral.results.reading.row_groups import RowGroups
 from decentral.results.reading.run_data import Run
 
 _MAX_CURVES = 8
@@ -89,9 +90,10 @@ def plot_metric_over_bytes(run: Run) -> Figure | None:
         axes.set_xscale("log")
         table = table[sent >= totals.min() / 30]
     table["total_bytes"] /= size
+    rows_by_arm = RowGroups(select_drawn_rows(run, table), "arm")
     drawn = []
     for arm, style in assign_curve_styles(run).items():
-        if len(rows := select_drawn_rows(run, table, arm)):
+        if len(rows := rows_by_arm[arm]):
             options: Any = {"at": "point", "new": "fresh", "scale": metric_scale(run)}
             drawn.append(draw_curve(axes, rows, "total_bytes", "node_avg", style, **options))
     fit_y(axes, *metric_range(run))
@@ -201,8 +203,9 @@ def plot_loss(run: Run) -> Figure | None:
     figure, all_axes = new_figure(len(panels))
     drawn: dict[str, ArmStyle] = {}
     for axes, (table, name, label) in zip(all_axes, panels, strict=True):
+        rows_by_arm = RowGroups(select_drawn_rows(run, table), "arm")
         for arm, style in assign_curve_styles(run).items():
-            if len(rows := select_drawn_rows(run, table, arm)):
+            if len(rows := rows_by_arm[arm]):
                 drawn[arm] = draw_curve(axes, rows, "round", name, style)
         try_log_y(axes)
         fit_y(axes, lowest=0.0)
@@ -267,9 +270,10 @@ def plot_curves(
     titles = make_unique_labels(
         [panel.title if columns < 3 else panel.title.replace(", ", "\n") for panel in layout]
     )
+    rows_by_arm = RowGroups(select_drawn_rows(run, table), "arm")
     for axes, panel, title in zip(all_axes, layout, titles, strict=True):
         for arm, name in panel.lines.items():
-            if len(rows := select_drawn_rows(run, table, arm)):
+            if len(rows := rows_by_arm[arm]):
                 style = styles[name]
                 drawn[name] = draw_curve(axes, rows, x, y, style, new=fresh_column, scale=scale)
                 if dashed:

@@ -36,7 +36,8 @@ from decentral.results.plots.labels import (
     escape_mathtext,
     make_unique_labels,
 )
-from decentral.results.reading.run_data import Run
+from decentral.results.reading.row_groups import RowGroups
+from decentral.results.reading.run_data import JOB, Run
 
 Format: TypeAlias = Literal["png", "pdf", "svg"]
 
@@ -243,10 +244,12 @@ def draw_curve(
     Returns:
         The style for the arm's legend entry. If the arm has no finite point, the label says so.
     """
+    if dashed and style.thin:
+        return style
     point, seeds = at or x, rows if new is None else rows[rows[new]]
     table = average_over_seeds(rows, [point], list({y, x} - {point}))
-    table = table[table[point].isin(seeds[point])]
-    table = table[table["n"] == table["n"].max()]
+    is_measured = table[point].isin(seeds[point])
+    table = table[is_measured & (table["n"] == table["n"][is_measured].max())]
     if not table[y].notna().any():
         if dashed:
             return style
@@ -255,8 +258,7 @@ def draw_curve(
     mean = table[y].to_numpy(dtype=np.float64) * scale
     half_width = table[f"{y}_ci"].to_numpy(dtype=np.float64) * scale
     if style.thin:
-        if not dashed:
-            axes.plot(x_values, mean, color=style.color, alpha=0.45, linewidth=0.7, zorder=2)
+        axes.plot(x_values, mean, color=style.color, alpha=0.45, linewidth=0.7, zorder=2)
         return style
     # No clipping is needed: fit_y keeps all values inside the axes, and markers at 0 or 100 % should stay
     # whole.
@@ -554,17 +556,18 @@ def iterate_arms(
     The arms have the order of the experiment, or with ``ranked`` the order of the report's table.
     """
     styles = assign_row_styles(run) if ranked else assign_run_styles(run)
+    rows_by_arm = RowGroups(table, "arm")
     for arm, style in styles.items():
-        rows = table[table["arm"] == arm]
-        if len(rows):
+        if len(rows := rows_by_arm[arm]):
             yield arm, style, rows
 
 
-def select_drawn_rows(run: Run, table: pd.DataFrame, arm: str) -> pd.DataFrame:
-    """Return the rows for the curve of ``arm``. Unfinished jobs count only if the arm has no finished job."""
-    rows = table[table["arm"] == arm]
-    finished = rows[rows["seed"].isin([job.seed for job in run.jobs if job.arm == arm and job.complete])]
-    return finished if len(finished) else rows
+def select_drawn_rows(run: Run, table: pd.DataFrame) -> pd.DataFrame:
+    """Return the rows for the arms' curves. Unfinished jobs count only if their arm has no finished job."""
+    finished_jobs = [(job.arm, job.seed) for job in run.jobs if job.complete]
+    is_finished = pd.MultiIndex.from_frame(table[JOB]).isin(finished_jobs)
+    has_finished_job = table["arm"].isin(table.loc[is_finished, "arm"].unique())
+    return table[is_finished | ~has_finished_job]
 
 
 def select_complete_rows(table: pd.DataFrame) -> pd.DataFrame:

@@ -34,6 +34,7 @@ from decentral.results.plots.style import (
     metric_scale,
     new_figure,
 )
+from decentral.results.reading.row_groups import RowGroups
 from decentral.results.reading.run_data import Run
 
 
@@ -56,9 +57,10 @@ def plot_time_to_target(run: Run) -> Figure | None:
     time_labels = format_target_times(times)
     styles = {arm: style for arm, style in assign_row_styles(run).items() if arm in arms.index}
     figure, (axes,) = new_figure(height=0.95 + 0.36 * len(styles))
+    reached_by_arm = RowGroups(times[np.isfinite(times["time_s"])], "arm")
     for position, (arm, style) in enumerate(reversed(styles.items())):
         row: pd.Series = arms.loc[[arm]].iloc[0]
-        reached = times.loc[(times["arm"] == arm) & np.isfinite(times["time_s"]), ["below_s", "time_s"]]
+        reached = reached_by_arm[arm][["below_s", "time_s"]]
         if row["never"] or not row["n"]:
             end, known, mean_dot_s = float(ends[arm]), int(row["n"]), reached["time_s"].mean()
             axes.barh(
@@ -103,9 +105,11 @@ def plot_time_to_each_target(run: Run) -> Figure | None:
     if target is None or table["level"].nunique() < 2 or not table["mid"].any():
         return None
     figure, (axes,) = new_figure()
-    styles = {arm: style for arm, style in assign_curve_styles(run).items() if arm in set(table["arm"])}
+    arms = set(table["arm"])
+    styles = {arm: style for arm, style in assign_curve_styles(run).items() if arm in arms}
+    rows_by_arm = RowGroups(table, "arm")
     for arm, style in styles.items():
-        rows = table[table["arm"] == arm]
+        rows = rows_by_arm[arm]
         levels = rows["level"] * metric_scale(run)
         if style.thin:
             axes.plot(levels, rows["mid"], color=style.color, alpha=0.45, linewidth=0.7)

@@ -12,6 +12,7 @@ from matplotlib.patches import Patch
 
 from decentral.results.analysis import link_statistics, metrics
 from decentral.results.analysis.quantities import DASH
+from decentral.results.analysis.statistics import Floats
 from decentral.results.plots.style import add_patch_legend, assign_row_styles, new_figure
 from decentral.results.reading.run_data import DROPS, JOB, NODE, Job, Run
 
@@ -36,6 +37,16 @@ def divide_time(run: Run) -> pd.DataFrame:
 
     If the logs have the causes of waits, each cause has a column, and ``waiting`` covers the other jobs.
     """
+    seconds = _divide_node_time(run, _tabulate_nodes(run))
+    if not run.waits.empty:
+        seconds = _split_waiting(seconds, run.waits)
+    sums = seconds.reset_index().astype({"arm": str}).groupby(["arm", "is_slow"]).sum()
+    sums = sums[[name for name in _PARTS if name in sums]]
+    return sums.div(sums.sum(axis=1), axis=0).dropna()
+
+
+def _tabulate_nodes(run: Run) -> pd.DataFrame:
+    """Return the counters, logged times and settings of the nodes that were not lost, indexed by node."""
     logged = run.rounds.groupby(NODE, observed=True).agg(
         train_s=("train_s", "sum"),
         last_train_s=("train_s", "last"),
@@ -44,58 +55,81 @@ def divide_time(run: Run) -> pd.DataFrame:
     )
     nodes = metrics.select_last_counters(run).join(logged, on=NODE)
     nodes = nodes.join(link_statistics.classify_links(run).set_index(NODE)["rate_class"], on=NODE)
-    nodes = nodes.fillna({"train_s": 0.0, "logged_s": 0.0, "used": 0.0}).set_index("node")
-    jobs = dict(iter(nodes.groupby(JOB, observed=True)))
-    waits: Any = {} if run.waits.empty else dict(iter(run.waits.groupby(JOB, observed=True)))
-    parts = []
-    for job in run.jobs:
-        if (key := (job.arm, job.seed)) in jobs:
-            table = _divide_job_time(run, job, jobs[key])
-            parts.append(_split_waiting(table, waits[key]) if key in waits else table)
-    seconds = pd.concat(parts).groupby(["arm", "is_slow"]).sum()
-    seconds = seconds[[name for name in _PARTS if name in seconds]]
-    return seconds.div(seconds.sum(axis=1), axis=0).dropna()
+    nodes = nodes.fillna({"train_s": 0.0, "logged_s": 0.0, "used": 0.0})
+    jobs = pd.DataFrame([_describe_job(run, job) for job in run.jobs])
+    jobs = jobs.astype({"arm": nodes["arm"].dtype, "asked_rounds": float})
+    nodes = nodes.merge(jobs, on=JOB).set_index(NODE)
+    nodes["end_s"] = nodes.groupby(JOB, observed=True)["time_s"].transform("max").clip(upper=nodes["limit_s"])
+    compute_s = {
+        (job.arm, job.seed, node): seconds
+        for job in run.jobs
+        for node, seconds in enumerate(_read_compute_times(run, job))
+    }
+    nodes["compute_s"] = [compute_s.get(node, math.nan) for node in nodes.index]
+    lost = [(job.arm, job.seed, node) for job in run.jobs for node in job.lost]
+    return nodes[~nodes.index.isin(lost)]
 
 
-def _divide_job_time(run: Run, job: Job, nodes: pd.DataFrame) -> pd.DataFrame:
-    """Return the seconds that each of the ``nodes`` of ``job`` spent training, waiting and offline."""
-    away = run.away[(run.away["arm"] == job.arm) & (run.away["seed"] == job.seed)]
+def _read_compute_times(run: Run, job: Job) -> Floats:
+    """Return the configured seconds per round of each node of ``job``, if the network log has them."""
+    header = run.network.headers.get((job.arm, job.seed), {})
+    return np.array(header.get("compute_s") or [], dtype=np.float64)
+
+
+def _describe_job(run: Run, job: Job) -> dict[str, Any]:
+    """Return the columns of ``_tabulate_nodes`` that are the same for all nodes of ``job``."""
+    limit_s = job.stopped_s or run.settings.get(job.arm, {}).get("run", {}).get("time_limit_s") or math.inf
+    return {
+        "arm": job.arm,
+        "seed": job.seed,
+        "limit_s": limit_s if job.complete else 0.0,
+        "asked_rounds": job.asked_rounds,
+        "slow_s": link_statistics.find_bandwidth_threshold(np.unique(_read_compute_times(run, job))),
+        "is_centralized": job.arm in run.centralized_arms,
+        "is_client": job.evaluates_server,
+    }
+
+
+def _divide_node_time(run: Run, nodes: pd.DataFrame) -> pd.DataFrame:
+    """Return the seconds that each of the ``nodes`` spent training, waiting and offline."""
 
     def sum_offline(until_s: pd.Series) -> pd.Series:
-        lengths_s = away["until_s"].fillna(math.inf).clip(upper=away["node"].map(until_s)) - away["from_s"]
-        return lengths_s.clip(lower=0).groupby(away["node"]).sum().reindex(nodes.index, fill_value=0.0)
+        if run.away.empty:
+            return pd.Series(0.0, nodes.index)
+        away = run.away.join(until_s.rename("limit_s"), on=NODE).set_index(NODE)
+        lengths_s = np.fmin(away["until_s"], away["limit_s"]) - away["from_s"]
+        sums_s: pd.Series = lengths_s.clip(lower=0).groupby(NODE, observed=True).sum()
+        return sums_s.reindex(nodes.index, fill_value=0.0)
 
-    compute_s = pd.Series(run.network.headers.get((job.arm, job.seed), {}).get("compute_s"), dtype=float)
-    is_slow = compute_s.reindex(nodes.index) >= link_statistics.find_bandwidth_threshold(np.unique(compute_s))
-    is_slow = (is_slow | (nodes["rate_class"] == link_statistics.SLOW)) & (
-        job.arm not in run.centralized_arms
-    )
+    is_slow = (nodes["compute_s"] >= nodes["slow_s"]) | (nodes["rate_class"] == link_statistics.SLOW)
     # The logs lack a node's unfinished last round, which lasts until the job ends and may be very long.
-    limit_s = job.stopped_s or run.settings.get(job.arm, {}).get("run", {}).get("time_limit_s") or math.inf
-    end_s = min(nodes["time_s"].max(), limit_s) if job.complete else 0.0
-    is_done = (nodes["round"] == job.asked_rounds) & (nodes["last_train_s"] > 0) & (not job.evaluates_server)
-    total_s = nodes["logged_s"].where(is_done, nodes["logged_s"].clip(lower=end_s))
+    is_done = (nodes["round"] == nodes["asked_rounds"]) & (nodes["last_train_s"] > 0) & ~nodes["is_client"]
+    total_s = nodes["logged_s"].where(is_done, nodes["logged_s"].clip(lower=nodes["end_s"]))
     offline_s = sum_offline(total_s)
     unlogged_s = total_s - offline_s - (nodes["logged_s"] - sum_offline(nodes["logged_s"]))
-    if job.evaluates_server:  # A client trains only after it has received a model.
-        unlogged_s = unlogged_s.where(nodes["aggregated"] > nodes["used"], 0.0)
-    train_s = nodes["train_s"] + unlogged_s.clip(upper=nodes["last_train_s"].fillna(compute_s).fillna(0.0))
+    # A client trains only after it has received a model.
+    unlogged_s = unlogged_s.where(~nodes["is_client"] | (nodes["aggregated"] > nodes["used"]), 0.0)
+    round_s = nodes["last_train_s"].fillna(nodes["compute_s"]).fillna(0.0)
+    train_s = nodes["train_s"] + unlogged_s.clip(upper=round_s)
     seconds = {"training": train_s, "waiting": total_s - train_s - offline_s, "offline": offline_s}
-    table = pd.DataFrame(seconds).clip(lower=0).assign(arm=job.arm, is_slow=is_slow)
-    return table[~table.index.isin(job.lost)]
+    return pd.DataFrame(seconds).clip(lower=0).assign(is_slow=is_slow & ~nodes["is_centralized"])
 
 
 def _split_waiting(seconds: pd.DataFrame, waits: pd.DataFrame) -> pd.DataFrame:
-    """Return the ``seconds`` of a job's nodes with a column for each cause of their ``waits``."""
+    """Return the nodes' ``seconds`` with a column for each cause, in the jobs that have logged ``waits``."""
     total_s = seconds[["training", "waiting", "offline"]].sum(axis=1)
-    lengths_s = waits["end_s"].clip(upper=waits["node"].map(total_s)) - waits["start_s"]
-    by_cause = lengths_s.clip(lower=0).groupby([waits["node"], waits["cause"]], observed=True).sum()
-    causes = by_cause.unstack(fill_value=0).reindex(index=seconds.index, columns=_CAUSES, fill_value=0.0)
+    waits = waits.join(total_s.rename("total_s"), on=NODE)
+    lengths_s = waits["end_s"].clip(upper=waits["total_s"]) - waits["start_s"]
+    groups = waits.assign(length_s=lengths_s.clip(lower=0)).groupby([*NODE, "cause"], observed=True)
+    by_cause = groups["length_s"].sum().unstack(fill_value=0)
+    causes = by_cause.reindex(index=seconds.index, columns=_CAUSES, fill_value=0.0)
+    has_causes = seconds.droplevel("node").index.isin(by_cause.droplevel("node").index)
     other_s = seconds["waiting"] - causes.sum(axis=1)
     # A negative rest means that the estimated training of an unfinished round was too long.
     training_s = seconds["training"] + other_s.clip(upper=0)
-    table = seconds.drop(columns="waiting").join(causes)
-    return table.assign(training=training_s.clip(lower=0), other=other_s.clip(lower=0))
+    split = seconds.drop(columns="waiting").join(causes)
+    split = split.assign(training=training_s.clip(lower=0), other=other_s.clip(lower=0))
+    return pd.concat([table for table in (seconds[~has_causes], split[has_causes]) if len(table)] or [split])
 
 
 def plot_time_use(run: Run) -> Figure | None:

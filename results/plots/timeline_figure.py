@@ -15,6 +15,7 @@ from matplotlib.patches import Patch
 from decentral.errors import format_number
 from decentral.results.analysis.quantities import time_label
 from decentral.results.plots.style import add_patch_legend, assign_row_styles, new_figure
+from decentral.results.reading.row_groups import RowGroups
 from decentral.results.reading.run_data import JOB, NODE, Run
 
 ROUNDS = 4
@@ -49,27 +50,29 @@ def plot_timeline(run: Run) -> Figure | None:
         if logged_until_s and np.isfinite(duration_s):
             end = duration_s
     max_nodes = 6 if len(panels) <= 2 else 4 if len(panels) <= 4 else 2
-    chosen = [select_nodes(_select_job(uplinks, arm, seed), max_nodes) for arm, _, seed in panels]
+    uplinks_by_job = RowGroups(uplinks, JOB)
+    chosen = [select_nodes(uplinks_by_job[arm, seed], max_nodes) for arm, _, seed in panels]
     height = 0.85 + sum(0.42 + 0.36 * len(nodes) for nodes in chosen)
     figure, all_axes = new_figure(len(panels), height, stacked=True)
+    all_axes[0].set_xlim(0.0, end)  # The panels share this axis.
+    rounds_by_node = RowGroups(run.rounds, NODE)
+    transfers_by_node = RowGroups(all_transfers, NODE)
     has_drop_marks = False
     for axes, (arm, style, seed), nodes in zip(all_axes, panels, chosen, strict=True):
-        rounds, transfers = _select_job(run.rounds, arm, seed), _select_job(all_transfers, arm, seed)
         for position, node in enumerate(reversed(nodes.index)):
-            _draw_computation(axes, position, rounds[rounds["node"] == node], end)
-            has_drop_marks = (
-                _draw_drops(axes, position, rounds[rounds["node"] == node], end) or has_drop_marks
-            )
-            _draw_transfers(axes, position, transfers[transfers["node"] == node], end)
+            rounds = rounds_by_node[arm, seed, node]
+            _draw_computation(axes, position, rounds, end)
+            has_drop_marks |= _draw_drops(axes, position, rounds, end)
+            _draw_transfers(axes, position, transfers_by_node[arm, seed, node], end)
             if (until_s := logged_until_s.get((arm, seed), end)) < end:
                 _draw_unlogged(axes, position, until_s, end)
         axes.set_yticks(
             range(len(nodes)), [_format_node_label(node, nodes[node]) for node in reversed(nodes.index)]
         )
         axes.set_ylim(-0.55, len(nodes) - 0.4)
-        axes.set_xlim(0.0, end)
         axes.grid(visible=False, axis="y")
-        axes.set_title(style.label, loc="left", fontsize=8.5, fontweight="bold", pad=3)
+        # Without y, matplotlib measures all tick labels again whenever it places the title.
+        axes.set_title(style.label, loc="left", y=1.0, fontsize=8.5, fontweight="bold", pad=3)
     all_axes[-1].set_xlabel(time_label(run))
     add_patch_legend(figure, _build_legend_handles(run, all_transfers, has_drop_marks), 3)
     return figure
@@ -143,10 +146,6 @@ def _plotted_duration(run: Run) -> float:
         return ROUNDS * float(np.median(nominal))
     ends = run.rounds.loc[run.rounds["round"] <= ROUNDS].groupby(JOB, observed=True)["time_s"].max()
     return float(ends.max()) if len(ends) else np.inf
-
-
-def _select_job(frame: pd.DataFrame, arm: str, seed: int) -> pd.DataFrame:
-    return frame[(frame["arm"] == arm) & (frame["seed"] == seed)]
 
 
 def _format_node_label(node: int, bandwidth_bps: float) -> str:

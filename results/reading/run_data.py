@@ -361,7 +361,7 @@ class Run:
         is_whole = {"manifest.json": "jobs" in self.manifest, "resolved.json": "arms" in self.resolved}
         return [name for name in is_whole if not is_whole[name]]
 
-    @property
+    @cached_property
     def has_many_nodes(self) -> bool:
         """Whether any job has more than ``MAX_DETAILED_NODES`` nodes."""
         return any(job.nodes > MAX_DETAILED_NODES for job in self.jobs)
@@ -376,12 +376,12 @@ class Run:
         """Whether any evaluated node joins late or leaves for good."""
         return any(job.memberships for job in self.jobs)
 
-    @property
+    @cached_property
     def arms(self) -> tuple[str, ...]:
         """The names of the arms, in the order of the experiment."""
         return tuple(dict.fromkeys(job.arm for job in self.jobs))
 
-    @property
+    @cached_property
     def centralized_arms(self) -> tuple[str, ...]:
         """The names of the arms that train one model on the samples of all nodes."""
         headers = self.network.headers.items()
@@ -412,7 +412,7 @@ class Run:
             return float(value)
         return None
 
-    @property
+    @cached_property
     def settings(self) -> Mapping[str, Mapping[str, Any]]:
         """The settings of each arm, with all defaults filled in, by the arm's name."""
         return {arm["name"]: arm for arm in self.resolved.get("arms", [])}

@@ -47,9 +47,11 @@ from decentral.results.analysis.sweeps import (
 )
 from decentral.results.analysis.target_levels import collect_level_times, find_later_leader
 from decentral.results.analysis.target_times import (
+    SeedTimes,
     Target,
     bound_time_ratios,
     collect_bounds,
+    collect_seed_times,
     find_target,
     has_too_few_evaluations,
     is_significantly_slower,
@@ -526,7 +528,7 @@ def _find_first_arm(run: Run, target: Target) -> str | None:
     others = collect_costs(run, run.arms).keys() - {fastest}
     if fastest is None or not others or not may_beat(run, fastest, others, "time_to_target"):
         return None
-    times = time_to_target(run, target.value)
+    times = collect_seed_times(time_to_target(run, target.value))
     return fastest if all(is_slower_with_few_seeds(times, arm, fastest) for arm in others) else None
 
 
@@ -549,11 +551,12 @@ def _describe_fastest_arm(run: Run, target: Target, fastest: str) -> str:
             "no other arm reached it" if is_alone else _describe_next(run, times, others, fastest, label)
         )
         return f"{support}{reached} first, {duration}; {comparison}."
+    seed_times = collect_seed_times(times)
     unbeaten = [
         arm
         for arm in others
-        if not is_significantly_slower(times, arm, fastest)
-        and not is_slower_with_few_seeds(times, arm, fastest)
+        if not is_significantly_slower(seed_times, arm, fastest)
+        and not is_slower_with_few_seeds(seed_times, arm, fastest)
     ]
     comparison = (
         "no other arm reached it" if is_alone else _describe_next(run, times, unbeaten or others, fastest)
@@ -579,12 +582,15 @@ def _describe_next(run: Run, times: pd.DataFrame, arms: Sequence[str], fastest: 
     for arm in arms:
         below_s, times_s = bounds[arm].T
         ranks[arm] = np.isinf(times_s).sum(), round(np.where(np.isinf(times_s), below_s, times_s).mean(), 9)
-    closest = [arm for arm in arms if ranks[arm] == min(ranks.values())]
+    best_rank = min(ranks.values())
+    closest = [arm for arm in arms if ranks[arm] == best_rank]
+    seed_times = collect_seed_times(times)
+    results = {arm: _describe_rival(run, bounds, seed_times, arm, fastest) for arm in closest}
     if label and len(closest) == 1:
-        return f"{label}, {closest[0]}, {_describe_rival(run, times, closest[0], fastest)}"
+        return f"{label}, {closest[0]}, {results[closest[0]]}"
     arms_by_result: dict[str, list[str]] = {}
-    for arm in closest:
-        arms_by_result.setdefault(_describe_rival(run, times, arm, fastest), []).append(arm)
+    for arm, result in results.items():
+        arms_by_result.setdefault(result, []).append(arm)
     return join_with_and([f"{_list_arms(names)} {result}" for result, names in arms_by_result.items()])
 
 
@@ -592,9 +598,10 @@ def _list_arms(arms: Sequence[str]) -> str:
     return join_with_and(arms) if len(arms) <= _MAX_LISTED_ARMS else f"{len(arms)} arms"
 
 
-def _describe_rival(run: Run, times: pd.DataFrame, rival: str, fastest: str) -> str:
+def _describe_rival(
+    run: Run, bounds: Mapping[str, Floats], times: SeedTimes, rival: str, fastest: str
+) -> str:
     """Return the predicate that says how the time of ``rival`` compares with the time of ``fastest``."""
-    bounds = collect_bounds(times)
     missed = np.isinf(bounds[rival][:, 1])
     if missed.any() and (diverged := count_diverged_seeds(run, rival)):
         return "diverged" if diverged == len(missed) else f"diverged with {diverged} of {len(missed)} seeds"

@@ -184,6 +184,7 @@ _worker_state: list[tuple[Run, Sequence[Plot]]] = []
 
 
 def _start_worker(run: Run, planned: Sequence[Plot]) -> None:
+    gc.freeze()  # Otherwise, garbage collection would touch and copy the inherited objects.
     _worker_state.append((run, planned))
     threading.Thread(target=_exit_with_parent, daemon=True).start()
 
@@ -463,13 +464,13 @@ def build_paired_table(run: Run, max_arms: int = 4) -> tuple[Table | None, str]:
 
     With more than ``max_arms`` arms, the table only compares the first arm with each other arm.
     """
-    table = compare_pairs(run)
+    has_many_arms = len(run.arms) > max_arms
+    table = compare_pairs(run, only_first=has_many_arms)
     note = ""
     if table.empty:
         return None, note
-    if len(run.arms) > max_arms:
+    if has_many_arms:
         first = str(table["arm_a"].iloc[0])
-        table = table[table["arm_a"] == first]
         note = f"Because there are {len(run.arms)} arms, the table only compares {first} with each other arm."
     shared = table.groupby(["arm_a", "arm_b"], sort=False)["n"].max()
     columns: dict[str, Sequence[str | Cell]] = {
@@ -502,7 +503,7 @@ def main() -> None:
     _load_template()
     with ignore_user_settings():
         encode_figure(new_figure()[0], "svg")  # Load the fonts and the SVG backend.
-    gc.freeze()  # Otherwise, garbage collection in each forked worker would touch and copy these objects.
+    gc.freeze()  # Later garbage collections need not scan the loaded libraries.
     if not sys.stdin.buffer.readline():
         return
     try:

@@ -176,6 +176,19 @@ def test_map_has_a_row_per_sender_with_fast_nodes_first():
 
 
 @pytest.mark.slow
+def test_color_scale_of_the_map_equals_that_of_matplotlib():
+    axes = draw_map([1e6, 5e6, 5e6], [(0, 1, 1e6), (1, 0, 2e6), (2, 1, 3e6)])
+    (image,) = axes.images
+    (scale,) = image.colorbar.ax.images
+    assert not axes.figure.findobj(lambda artist: artist.get_rasterized())
+    assert scale.origin == "lower"
+    assert tuple(scale.get_extent()) == (0, 1, 0, 3)
+    plain = axes.figure.colorbar(image, ax=axes)
+    assert scale.axes.get_ylim() == plain.ax.get_ylim()
+    np.testing.assert_array_equal(scale.get_array(), plain.solids.to_rgba(plain.solids.get_array()))
+
+
+@pytest.mark.slow
 def test_map_groups_many_nodes_within_their_class():
     """Each fast node delivers 2 MB to every node, and each slow node 1 MB."""
     is_slow = pd.Series(range(130)) % 13 == 0

@@ -29,6 +29,7 @@ from decentral.results.reading.run_data import Run
 from decentral.results.reporting.report import build_paired_table, render_report
 from decentral.results.reporting.tables import Cell, build_terminal_table
 from tests.support import evaluation_times
+from tests.support.hand_made_runs import make_curve_run
 from tests.support.synthetic_run import LogEvent, SyntheticArm, SyntheticRun, edit
 
 
@@ -374,3 +375,9 @@ def test_privacy_attack_metrics_appear_only_if_they_were_logged(tmp_path: Path) 
         "50.0 ± 0.0",
     ]
     assert second[headings.index("linkability (%)")] == DASH
+
+
+def test_pairs_of_the_first_arm_equal_its_rows_among_all_pairs() -> None:
+    run = make_curve_run({arm: [[0.1, 0.5 + seed * ord(arm) / 1000] for seed in range(3)] for arm in "abc"})
+    pairs = compare_pairs(run)
+    pd.testing.assert_frame_equal(compare_pairs(run, only_first=True), pairs[pairs["arm_a"] == "a"])

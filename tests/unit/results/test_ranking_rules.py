@@ -7,7 +7,7 @@ from dataclasses import replace
 import pandas as pd
 import pytest
 
-from decentral.results.analysis import compare, fairness, target_levels, winners
+from decentral.results.analysis import compare, fairness, target_levels, target_times, winners
 from decentral.results.reading.run_data import Metric
 from decentral.results.reporting import headline, tables
 from tests.support.hand_made_runs import (
@@ -147,7 +147,9 @@ def test_rival_is_described_by_what_is_known_about_its_time(bounds, diverged, ex
     monkeypatch.setattr(headline, "count_diverged_seeds", lambda run, arm: diverged)
     rows = [("a", 1, 1, 2), ("a", 2, 2, 3), ("b", 1, *bounds[0]), ("b", 2, *bounds[1])]
     times = pd.DataFrame(rows, columns=["arm", "seed", "below_s", "time_s"])
-    assert headline._describe_rival(make_run(), times, "b", "a") == expected
+    bounds_by_arm = target_times.collect_bounds(times)
+    seed_times = target_times.collect_seed_times(times)
+    assert headline._describe_rival(make_run(), bounds_by_arm, seed_times, "b", "a") == expected
 
 
 def test_warning_about_little_learning_names_the_arm_with_the_largest_mean_gain():

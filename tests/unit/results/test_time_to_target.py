@@ -19,6 +19,7 @@ from decentral.results.analysis.metrics import aggregate_on_grid
 from decentral.results.analysis.quantities import format_target_times
 from decentral.results.analysis.target_levels import tabulate_level_times
 from decentral.results.analysis.target_times import (
+    collect_seed_times,
     compute_time_ratios,
     find_target,
     summarize_time_to_target,
@@ -96,7 +97,7 @@ def test_arms_are_compared_with_the_fastest_seed_by_seed() -> None:
     assert table.loc["a", "slower"] == math.inf
     assert math.isnan(float(table.loc["a", "slower_ci"]))
     assert table.loc["b", ["slower", "least", "most"]].tolist() == [1.0, 1.0, 1.0]
-    assert compute_time_ratios(times, "a", "b")["slower"].tolist() == [2.0, 5.0, math.inf]
+    assert compute_time_ratios(collect_seed_times(times), "a", "b").slower.tolist() == [2.0, 5.0, math.inf]
 
 
 def test_interrupted_job_does_not_count_as_never_reaching_the_target(tmp_path: Path) -> None:

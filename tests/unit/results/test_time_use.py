@@ -70,3 +70,17 @@ def test_a_large_sweep_has_the_figure():
     names = [plot.name for plot in plots(make_run(*map(make_job, arms), resolved=resolved))]
     assert "time_use" in names
     assert "timeline" not in names
+
+
+def test_each_job_has_its_own_limit_outages_and_lost_nodes():
+    rounds = [(arm, node, 1, 4, 1) for arm in "ab" for node in (0, 1)]
+    ends = [(arm, node, 1, 40) for arm in "ab" for node in (0, 1)]
+    run = make_run(
+        make_job("a"),
+        make_job("b", lost=(1,)),
+        rounds=make_table("round", "arm node round time_s train_s", *rounds),
+        ends=make_table("end", "arm node round time_s", *ends, total_bytes=0),
+        away=make_table("away", "arm node from_s until_s", ("b", 0, 10, NAN), ("b", 1, 0, NAN)),
+        resolved=list_arms(a={"run": {"time_limit_s": 10}}, b={"run": {"time_limit_s": 20}}),
+    )
+    assert list_fractions(run) == [[0.2, 0.8, 0], [0.1, 0.4, 0.5]]
