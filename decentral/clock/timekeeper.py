@@ -639,7 +639,8 @@ class Timekeeper(Stateful):
                 if self._nodes[node_id].served or node_id in self._links.started:
                     served, started = self._take_updates(node_id)
                     if served or started:
-                        self._messages.append(TransferUpdate(node_id, served, started))
+                        dropped = self._links.abandoned.pop(node_id, ())
+                        self._messages.append(TransferUpdate(node_id, served, started, dropped))
                         self._needed.update([request.requester for request in served])
         messages, self._messages = self._messages, []
         return messages

@@ -253,7 +253,7 @@ class Communicator(Stateful):
     SAVED_AS: ClassVar[Mapping[str, str]] = {"_pending_answers": "_owed"}
     NOT_SAVED: ClassVar[str] = (
         "_node _client _eager _pushes_at_once _limit_ns payload_bytes flush_log _server _tentative "
-        "was_complete was_in_vain answers_read_model _before_looks"
+        "was_complete was_in_vain answers_read_model _before_looks _dropped"
     )
     NO_LONGER_SAVED: ClassVar[str] = "_flush"
     OPTIONAL: ClassVar[str] = "ages"
@@ -300,6 +300,7 @@ class Communicator(Stateful):
         self._send_buffer = SendBuffer()
         self._replies = SendBuffer()  # Computed answers whose transfers have not started.
         self._pending_answers: set[int] = set()  # Their transfers started before they were computed.
+        self._dropped: list[int] = []  # The dropped messages that may still be in a send buffer.
         self._receive_buffer = ReceiveBuffer()
         self._unserved: deque[Served] = deque()  # Requests that have been announced but not answered.
         self._server: Server | None = None
@@ -651,8 +652,6 @@ class Communicator(Stateful):
         lookahead_ns = 0 if self.interrupted else self._lookahead_ns
         self._promised_ns = max(grant.at_ns, min(grant.at_ns + lookahead_ns, self._limit_ns))
         self.totals = grant.totals
-        for sequence in grant.dropped:
-            (self._send_buffer if sequence >= 0 else self._replies).discard(sequence)
         payloads = [self._wait_for_payload(sender, sequence) for sender, sequence in grant.arrived]
         if grant.delays:
             payloads = [
@@ -705,6 +704,8 @@ class Communicator(Stateful):
             return
         self._unserved.extend(incoming.served)
         self._push_started(incoming.started)
+        if not isinstance(incoming, Stop):
+            self._dropped += incoming.dropped
 
     def _push_started(self, started: Sequence[int]) -> None:
         """Send the payloads of the messages whose transfers have started on the emulated network.
@@ -762,6 +763,10 @@ class Communicator(Stateful):
             if reply in self._pending_answers:
                 self._pending_answers.remove(reply)
                 self._push_started([reply])
+        if self._dropped and not self._unserved:  # A dropped answer must first have been computed.
+            for sequence in self._dropped:
+                (self._send_buffer if sequence >= 0 else self._replies).discard(sequence)
+            self._dropped.clear()
 
     @contextmanager
     def _shown_time(self, at_ns: int | None) -> Iterator[None]:

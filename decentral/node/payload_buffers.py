@@ -29,7 +29,7 @@ class SendBuffer(Stateful):
         self._entries[sequence] = entry
 
     def take(self, sequence: int) -> Outgoing | None:
-        """Remove the message number ``sequence`` and return it with that number, or None if it is not here."""
+        """Remove the message number ``sequence``, and return it with that number, or return None."""
         entry = self._entries.pop(sequence, None)
         if entry is None:
             return None

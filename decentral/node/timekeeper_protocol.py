@@ -131,12 +131,13 @@ class TransferUpdate(NamedTuple):
     """A notice from the timekeeper to a node that other nodes are waiting for it.
 
     The node must answer the requests in ``served``, and send the payloads of the messages whose sequence
-    numbers are in ``started``. The node's time does not change.
+    numbers are in ``started``. The node's time does not change. ``dropped`` is as in ``AdvanceGrant``.
     """
 
     node: int
     served: list[Served]
     started: list[int]
+    dropped: Sequence[int] = ()
 
 
 class Stop(NamedTuple):
