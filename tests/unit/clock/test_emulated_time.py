@@ -554,6 +554,7 @@ def count_buffered(communicator: Communicator) -> int:
 
 BUFFER_CASES = {
     "backlog": (network(3, latency_ns=30, message_loss=0.3), "backlog", 3),
+    "newest": (network(3, up=[0.01, 1.0, 1.0], concurrency="all"), "newest", 2),
     "flush": (network(3, latency_ns=30), "flush", 6),
     "flush-all": (network(3, latency_ns=30, concurrency="all", message_loss=0.3), "flush", 6),
     "cut": (network(3, up=[0.1, 1.0, 1.0], abort_on_flush=True, latency_ns=3), "flush", 6),

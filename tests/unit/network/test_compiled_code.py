@@ -4,7 +4,6 @@ import os
 import subprocess
 import sys
 
-import numpy as np
 import pytest
 
 from decentral import INFINITE_NS
@@ -81,10 +80,12 @@ def test_running_ahead_gives_the_arrivals_of_single_steps():
 def test_an_idle_connection_keeps_at_most_300_bytes():
     nodes = 100
     links = Links(Star(tcp=True, **SHARED_LINKS).build(nodes, Seeds(1)))
+    growing = "connections", "parcels", "bursts", "events"
 
     def count_bytes():
         tables = links._packets._tables
-        return sum(table.nbytes for table in tables if isinstance(table, np.ndarray))
+        used = (tables.counters[0][name] * getattr(tables, name).itemsize for name in growing)
+        return sum(used) + tables.slots.nbytes + tables.delivered.nbytes  # Unused rows take no memory.
 
     before = count_bytes()
     for offset in range(1, nodes):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from types import SimpleNamespace
 
 import numpy as np
@@ -20,14 +21,20 @@ D = sum(SIZES)
 WEIGHTS = {1: 0.1, 2: 0.3, 3: 0.2}
 
 
-@pytest.mark.parametrize("rule", ["average", "weighted", "custom"])
+@pytest.mark.parametrize(
+    ("rule", "separates"),
+    [("average", False), ("average", True), ("weighted", False), ("custom", False), ("custom", True)],
+)
 @pytest.mark.parametrize(
     ("count", "map_"),
     [(1, "per_tensor"), (7, "per_tensor"), (90, "global"), (5, "contiguous"), (3, "per_layer")],
 )
-def test_aggregation_equals_the_formula_for_each_fragment(rule, count, map_):
+def test_aggregation_equals_the_formula_for_each_fragment(rule, separates, count, map_):
     values = np.random.default_rng(0).normal(size=(4, D)).astype(np.float32)
-    models = [LiveModel(i, SimpleNamespace(x=x.copy()), D) for i, x in enumerate(values)]
+    models = [
+        LiveModel(i, SimpleNamespace(x=x.copy()), D, separates_fragments=separates)
+        for i, x in enumerate(values)
+    ]
     fragments = Fragmenter(count=count, map=map_, seeds=Seeds(1)).split(SIZES)
     senders = [[1, 2, 3][k % 4 :] for k in range(count)]
     expected = values[0].copy()
@@ -52,6 +59,19 @@ def test_aggregation_equals_the_formula_for_each_fragment(rule, count, map_):
     models[0].aggregate(mix, received, fragments)
     assert models[0].x.tobytes() == expected.tobytes()
     assert sent.values.tobytes() == values[0, fragments.indices(0)].tobytes()
+
+
+def test_a_delayed_fragment_keeps_only_its_own_values():
+    model = LiveModel(0, SimpleNamespace(x=np.zeros(100_000, np.float32)), 100_000, separates_fragments=True)
+    fragments = Fragmenter(count=10, map="global", seeds=Seeds(1)).split([100_000])
+    tracemalloc.start()
+    try:
+        delayed = [model.message(0, 3, fragments, age=0, now_ns=0) for _recipient in range(6)]
+        model.clear_cache()
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert delayed[0].nbytes == 40_000 <= held_bytes < 50_000
 
 
 def test_memory_is_reused_only_after_the_last_view_is_gone():

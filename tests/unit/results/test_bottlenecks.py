@@ -127,8 +127,8 @@ def test_age_table_splits_the_mean_age(run):
     """Node 0 takes messages after 0.3 and 0.6 s in the queue, twice. Node 1 after 0, 0.6 and 0.2 s."""
     rows = [row[1:] for row in list_texts(build_age_table(run)) if row[0] == "uplinks"]
     assert rows == [
-        ["fast", "slow", "57.1", "1000.0", "450.0", "300.0", "250.0"],
-        ["slow", "fast", "42.9", "1333.3", "266.7", "600.0", "466.7"],
+        ["control", "fast", "slow", "57.1", "1000.0", "450.0", "300.0", "250.0"],
+        ["control", "slow", "fast", "42.9", "1333.3", "266.7", "600.0", "466.7"],
     ]
 
 
