@@ -10,8 +10,10 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
+from decentral import IntArray
 from decentral.messages import Fate, MessageInfo, QueueRule
 from decentral.network.bandwidth_sharing import Flow
+from decentral.network.conditions import Conditions
 from decentral.network.links import Arrival, Links
 from decentral.network.packets import PacketFlows
 from decentral.network.tcp import GIVE_UP_NS
@@ -40,7 +42,7 @@ class ChangingLinks(Links):
     def __init__(self, timeline: Timeline, traced_ns: int = 0) -> None:
         self._timeline = timeline
         # The current state of the network.
-        self._now = timeline.conditions(0)
+        self._now = Conditions(timeline)
         super().__init__(timeline.network, traced_ns)
         self._keeps_order = True
         # The number of times in changes_ns that have passed.
@@ -59,7 +61,7 @@ class ChangingLinks(Links):
         super().restore(state)
         # A stored checkpoint may also have counted the contacts of offline nodes.
         self._changes = min(self._changes, bisect_right(self.changes_ns, self._now_ns))
-        self._now = self._timeline.conditions(self._changes)
+        self._now.move_to(self.changes_ns[self._changes - 1] if self._changes else 0)
         self._set_limits()
 
     def change(self, now_ns: int, rules: Sequence[QueueRule]) -> None:
@@ -67,21 +69,23 @@ class ChangingLinks(Links):
         self._advance_time(now_ns)
         self._changes = bisect_right(self.changes_ns, now_ns)
         self._record_bandwidths(now_ns)
-        before, self._now = self._now, self._timeline.conditions(self._changes)
-        is_back = before.cut & ~self._now.cut
-        may_start = {*np.flatnonzero(is_back.any(axis=1)).tolist()}
-        may_start |= self._take_down(now_ns, before.broken, rules)
-        if self._now.network is not before.network:
+        network = self._now.network
+        self._now.move_to(now_ns)
+        may_start = self._now.list_reconnected_senders()
+        has_returns = bool(may_start)
+        may_start |= self._take_down(now_ns, rules)
+        if self._now.network is not network:
             self._flows.update_limits(now_ns, self._now.network)
             self._latency_ns = self._now.network.latency_ns
-        self._bring_back(now_ns, is_back)
+        if has_returns:
+            self._bring_back(now_ns)
         self._start_senders(now_ns, may_start)
 
     def _record_bandwidths(self, now_ns: int) -> None:
         if self.usage is not None:
             self.usage.add_period(now_ns, self._now.network)
 
-    def _take_down(self, now_ns: int, was_broken: Any, rules: Sequence[QueueRule]) -> set[int]:
+    def _take_down(self, now_ns: int, rules: Sequence[QueueRule]) -> set[int]:
         """Interrupt the transfers on links that are down, and return their senders."""
         flows = self._list_cut_transfers()
         for flow in flows:
@@ -89,15 +93,16 @@ class ChangingLinks(Links):
             self._requeue(flow, rules[flow.sender], is_told=not self._settings.abort_on_flush)
         return {flow.sender for flow in flows}
 
-    def _bring_back(self, now_ns: int, is_back: NDArray[np.bool_]) -> None:
+    def _bring_back(self, now_ns: int) -> None:
         """Continue the transfers on the links that have come back. Flows have none."""
 
     def _list_cut_transfers(self) -> list[Flow]:
         """Return the transfers that hold a slot although their link is down, each sender's newest first."""
         flows = []
+        nodes, is_cut = self._now.changed_nodes, self._now.cut
         for sender, active in enumerate(self._active):
-            if active:
-                cut = [flow for receiver, flow in active.items() if self._now.cut[sender, receiver]]
+            if active and (sender in nodes or not active.keys().isdisjoint(nodes)):
+                cut = [flow for receiver, flow in active.items() if is_cut[sender, receiver]]
                 flows += sorted(cut, key=_get_order, reverse=True)
         return flows
 
@@ -160,7 +165,8 @@ class ChangingPacketLinks(ChangingLinks):
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore({"_deadlines": {}, "_counted": set(), **state})
         if "_deadlines" not in state:  # The checkpoint comes from a time when connections were never reset.
-            self._set_deadlines(self._now_ns, ["backlog"] * self.model.n)
+            rows = self._packets.find_connections(range(self.model.n))
+            self._set_deadlines(self._now_ns, self._paused.values(), rows, ["backlog"] * self.model.n)
 
     def next_event(self) -> tuple[int, int]:
         event = super().next_event()
@@ -175,54 +181,58 @@ class ChangingPacketLinks(ChangingLinks):
         if not event_class or at_ns < self._first_deadline_ns:
             return super().step((at_ns, event_class), min(until_ns, self._first_deadline_ns))
         self._advance_time(at_ns)
-        is_reset = np.zeros_like(self._now.cut)
+        is_reset = np.zeros(self._now.cut.shape, bool)
         rules = {}
         for pair, (deadline_ns, rule) in self._deadlines.items():
             if deadline_ns <= at_ns:
                 is_reset[pair] = True
                 rules[pair[0]] = rule
-        self._reset(at_ns, is_reset, rules)
+        self._reset(at_ns, self._packets.find_connections(rules.keys()), is_reset, rules)
         return []
 
     @property
     def _first_deadline_ns(self) -> int:
         return next(iter(self._deadlines.values()))[0]
 
-    def _take_down(self, now_ns: int, was_broken: Any, rules: Sequence[QueueRule]) -> set[int]:
+    def _take_down(self, now_ns: int, rules: Sequence[QueueRule]) -> set[int]:
         """Pause the transfers on links that are down, and reset the connections that have ended."""
         flows = self._list_cut_transfers()
         for flow in flows:
             self._release_slot(now_ns, flow.sender, flow.item.destination)
             self._paused[flow.sender, flow.item.destination] = flow
-        if (is_reset := self._now.broken & ~was_broken).any():
-            self._reset(now_ns, is_reset, rules)
-        self._set_deadlines(now_ns, rules)
+        rows = self._packets.find_connections(self._now.changed_nodes)
+        if self._now.has_resets():
+            self._reset(now_ns, rows, self._now.is_reset, rules)
+        paused = [flow for flow in flows if (flow.sender, flow.item.destination) in self._paused]
+        self._set_deadlines(now_ns, paused, rows, rules)
         return {flow.sender for flow in flows}
 
-    def _set_deadlines(self, now_ns: int, rules: Sequence[QueueRule]) -> None:
-        """Start the timer of each connection whose link is down, and that has unreceived messages."""
-        if not self._now.cut.any():
-            return
-        for flow in (*self._paused.values(), *self._packets.list_unreceived()):
+    def _set_deadlines(
+        self, now_ns: int, paused: Iterable[Flow], rows: IntArray, rules: Sequence[QueueRule]
+    ) -> None:
+        """Start the timers of ``paused``, and of the cut connections in ``rows`` with unreceived messages."""
+        for flow in (*paused, *self._packets.select_unreceived(rows, self._now.cut)):
             pair = flow.sender, flow.item.destination
-            if self._now.cut[pair]:
-                self._deadlines.setdefault(pair, (now_ns + GIVE_UP_NS, rules[flow.sender]))
+            self._deadlines.setdefault(pair, (now_ns + GIVE_UP_NS, rules[flow.sender]))
 
-    def _bring_back(self, now_ns: int, is_back: NDArray[np.bool_]) -> None:
-        self._packets.set_cut(self._now.cut)
-        if not is_back.any():
-            return
+    def _bring_back(self, now_ns: int) -> None:
+        is_back = self._now.is_back
         self._deadlines = {pair: value for pair, value in self._deadlines.items() if not is_back[pair]}
         for pair in [pair for pair in self._paused if is_back[pair]]:
             self._take_slot(now_ns, self._paused.pop(pair))
-        self._packets.continue_connections(now_ns, is_back)
+        rows = self._packets.find_connections(self._now.changed_nodes)
+        self._packets.continue_connections(now_ns, rows, is_back)
 
     def _reset(
-        self, now_ns: int, is_reset: NDArray[np.bool_], rules: Sequence[QueueRule] | Mapping[int, QueueRule]
+        self,
+        now_ns: int,
+        rows: IntArray,
+        is_reset: NDArray[np.bool_],
+        rules: Sequence[QueueRule] | Mapping[int, QueueRule],
     ) -> None:
-        """Close the connections in ``is_reset``, whose links are down, and requeue their messages."""
-        flows = {*self._paused.values(), *self._packets.list_unreceived()}
-        returning = [flow for flow in flows if is_reset[flow.sender, flow.item.destination]]
+        """Close the connections in ``is_reset``, which are among ``rows``, and requeue their messages."""
+        returning = {flow for pair, flow in self._paused.items() if is_reset[pair]}
+        returning.update(self._packets.select_unreceived(rows, is_reset))
         for flow in sorted(returning, key=_get_order, reverse=True):
             has_left = self._paused.get((flow.sender, flow.item.destination)) is not flow
             if has_left:
@@ -232,7 +242,7 @@ class ChangingPacketLinks(ChangingLinks):
             else:
                 self._interrupt_transfer(now_ns, flow)
             self._requeue(flow, rules[flow.sender], is_told=has_left or not self._settings.abort_on_flush)
-        self._packets.reset_connections(is_reset)
+        self._packets.reset_connections(rows, is_reset)
         self._deadlines = {pair: value for pair, value in self._deadlines.items() if not is_reset[pair]}
 
     def _revoke_transfer(self, flow: Flow) -> None:

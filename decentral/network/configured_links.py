@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from functools import lru_cache
+from functools import cached_property
 from math import inf
 from typing import NamedTuple
 
 from decentral import NS_PER_S
 from decentral.errors import RunFailed
+from decentral.network.conditions import Conditions
 from decentral.network.model import NetworkModel
 from decentral.network.server_link import Server
 from decentral.network.timeline import Timeline
-
-_CACHED_STAGES = 8
-"""The nodes of an inline job ask at slightly different times."""
 
 
 class Link(NamedTuple):
@@ -36,10 +33,14 @@ class ConfiguredLinks:
 
     def __init__(self, network: NetworkModel, timeline: Timeline | None, server: Server | None) -> None:
         self._network = network if server is None else server.connect(network)
-        # The emulated links detect changes by the identity of a timeline's results, so they need their own.
-        self._timeline = None if timeline is None else timeline.with_server(server)
-        if self._timeline is not None:
-            self._find_stage = lru_cache(_CACHED_STAGES)(self._timeline.conditions)
+        self._timeline = timeline
+        self._server = server
+
+    @cached_property
+    def _conditions(self) -> Conditions | None:
+        if self._timeline is None:
+            return None
+        return Conditions(self._timeline.with_server(self._server))
 
     def find(self, node: int, peer: int, at_ns: int) -> Link:
         """Return the link from ``node`` to ``peer`` at the time ``at_ns``."""
@@ -50,8 +51,10 @@ class ConfiguredLinks:
                 "measure them with message.arrived_ns and node.traffic_to"
             )
         cut = None
-        if self._timeline is not None:
-            _, network, cut, _ = self._find_stage(bisect_right(self._timeline.changes_ns, at_ns))
+        if (conditions := self._conditions) is not None:
+            conditions.move_to(at_ns)
+            network = conditions.network
+            cut = conditions.cut
 
         def find_bps(sender: int, receiver: int) -> float:
             if cut is not None and cut[sender, receiver]:

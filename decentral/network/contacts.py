@@ -14,7 +14,7 @@ import numpy as np
 from annotated_types import Gt, Le
 from numpy.typing import NDArray
 
-from decentral import INFINITE_NS, NS_PER_S
+from decentral import INFINITE_NS, NS_PER_S, IntArray
 from decentral.errors import ConfigError, format_number, format_problem
 from decentral.network.model import BPS_PER_MBPS, Rate
 
@@ -72,14 +72,33 @@ class Contacts:
         begins_ns = self._window_ns * np.arange(_WINDOWS)
         masks = ((from_ns < now_ns + self._window_ns) & (now_ns < until_ns) for now_ns in begins_ns)
         self._windows = [(spans_ns[:, mask], pairs[:, mask]) for mask in masks]
+        order = np.argsort(spans_ns, axis=None)
+        self._events_ns = spans_ns.ravel()[order]
+        self._event_nodes = np.tile(pairs[0], 2)[order]
 
-    def out_of_range(self, at_ns: int) -> NDArray[np.bool_]:
-        """Return an (n, n) mask of the pairs of nodes that are out of range at ``at_ns``."""
+    def out_of_range(
+        self, at_ns: int, nodes: IntArray | slice = slice(None), size: int | None = None
+    ) -> NDArray[np.bool_]:
+        """Return the rows ``nodes`` of the (n, n) mask of the pairs that are out of range at ``at_ns``.
+
+        A ``size`` above n adds further members to the mask, such as a server. They are always in range.
+        """
         (from_ns, until_ns), pairs = self._windows[min(at_ns // self._window_ns, _WINDOWS - 1)]
         i, j = pairs[:, (from_ns <= at_ns) & (at_ns < until_ns)]
-        apart = np.ones((self._n, self._n), dtype=bool)
-        apart[i, j] = apart[j, i] = False
+        members = np.arange(size or self._n)
+        selected = members[nodes]
+        apart: NDArray[np.bool_] = (selected[:, None] < self._n) & (members < self._n)
+        rows = np.full(len(members), -1)
+        rows[selected] = np.arange(len(selected))
+        for node, peer in ((i, j), (j, i)):
+            is_selected = rows[node] >= 0
+            apart[rows[node[is_selected]], peer[is_selected]] = False
         return apart
+
+    def find_changed_nodes(self, before_ns: int, at_ns: int) -> set[int]:
+        """Return one node of each contact that starts or ends between two times, given in any order."""
+        first, last = np.searchsorted(self._events_ns, sorted((before_ns, at_ns)), side="right")
+        return {*self._event_nodes[first:last].tolist()}
 
 
 class RadioBandwidths:
@@ -114,12 +133,23 @@ class RadioBandwidths:
         self._nearer = [(find_contacts(paths, each_m, until_s), mbps) for each_m, mbps in reversed(nearer)]
         self.changes_ns = sorted({at_ns for in_range, _ in self._nearer for at_ns in in_range.changes_ns})
 
-    def bandwidths_at(self, at_ns: int) -> Floats:
-        """Return the (n, n) matrix of bandwidths at ``at_ns``, in bit/s."""
-        mbps = np.full((self._n, self._n), self._farthest_mbps)
+    def bandwidths_at(
+        self, at_ns: int, nodes: IntArray | slice = slice(None), size: int | None = None
+    ) -> Floats:
+        """Return the rows ``nodes`` of the (n, n) matrix of bandwidths at ``at_ns``, in bit/s.
+
+        A ``size`` above n adds further members to the matrix, such as a server. They have no limit.
+        """
+        is_node = np.arange(size or self._n) < self._n
+        is_radio = is_node[nodes, None] & is_node
+        mbps = np.full(is_radio.shape, self._farthest_mbps)
         for in_range, nearer_mbps in self._nearer:
-            mbps[~in_range.out_of_range(at_ns)] = nearer_mbps
-        return mbps * BPS_PER_MBPS
+            mbps[~in_range.out_of_range(at_ns, nodes, size)] = nearer_mbps
+        return np.where(is_radio, mbps * BPS_PER_MBPS, np.inf)
+
+    def find_changed_nodes(self, before_ns: int, at_ns: int) -> set[int]:
+        """Return one node of each pair whose bandwidth changes between two times, given in any order."""
+        return {node for each, _ in self._nearer for node in each.find_changed_nodes(before_ns, at_ns)}
 
 
 def find_contacts(paths: Sequence[Path], range_m: float, until_s: float) -> Contacts:

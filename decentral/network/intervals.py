@@ -17,6 +17,7 @@ class ActiveIntervals:
 
     Attributes:
         active: the indices of the intervals that contain the current time, in ascending order.
+        changed: the intervals that the last move has added to ``active`` (1) or removed from it (-1).
     """
 
     def __init__(self, intervals: Sequence[tuple[int, int]]) -> None:
@@ -25,6 +26,7 @@ class ActiveIntervals:
         self._indices = [index for _, index in events]
         self._passed = 0
         self.active: list[int] = []
+        self.changed: dict[int, int] = {}
 
     def move_to(self, at: int) -> int:
         """Update ``active``, the sorted list of intervals that contain the current time, to the time ``at``.
@@ -34,12 +36,17 @@ class ActiveIntervals:
         """
         passed = bisect_right(self._times, at)
         unchanged = len(self.active)
+        self.changed = {}
         for index in self._indices[min(passed, self._passed) : max(passed, self._passed)]:
             position = bisect_left(self.active, index)
             if position < len(self.active) and self.active[position] == index:
                 del self.active[position]
+                step = -1
             else:
                 self.active.insert(position, index)
+                step = 1
+            if self.changed.pop(index, None) is None:  # Otherwise, the move has passed both of its ends.
+                self.changed[index] = step
             unchanged = min(unchanged, position)
         self._passed = passed
         return unchanged

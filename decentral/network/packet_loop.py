@@ -390,19 +390,22 @@ def _deliver(tables: Tables, connection: Connection) -> None:
 # Changes of the network
 
 
-def continue_connections(tables: Tables, now_ns: int, is_back: Any) -> None:
-    """Continue the connections whose links have just come back. Each may need two new rows in a table."""
-    for row in range(tables.counters[0].connections):
+def continue_connections(tables: Tables, now_ns: int, rows: Any, is_back: Any) -> None:
+    """Continue the connections ``rows`` whose links are back. Each may need two new rows in a table."""
+    for row in rows:
         connection = tables.connections[row]
         if connection.first_parcel != NONE and is_back[connection.sender, connection.receiver]:
             _send(tables, now_ns, row, False)
             _set_timer(tables, now_ns, row)
 
 
-def reset_connections(tables: Tables, is_reset: Any) -> None:
-    """Forget the messages, the packets and the window of each connection in the matrix ``is_reset``."""
+def reset_connections(tables: Tables, rows: Any, is_reset: Any) -> None:
+    """Forget the messages, the packets and the window of each connection in the matrix ``is_reset``.
+
+    ``rows`` must include all of these connections.
+    """
     counters = tables.counters[0]
-    for row in range(counters.connections):
+    for row in rows:
         connection = tables.connections[row]
         if is_reset[connection.sender, connection.receiver]:
             while connection.first_parcel != NONE:

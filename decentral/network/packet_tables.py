@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from decentral import INFINITE_NS
 from decentral.network.packet_records import NONE, Event, Tables
 
@@ -158,3 +160,28 @@ def fill_slots(tables: Tables) -> None:
     for row in range(tables.counters[0].connections):
         connection = tables.connections[row]
         tables.slots[find_slot(tables, connection.sender, connection.receiver)] = row + 1
+
+
+def find_rows(tables: Tables, nodes: Any, rows: Any) -> int:
+    """Write the rows of the connections from and to ``nodes`` into ``rows``, and return their number."""
+    count = 0
+    for node in nodes:
+        for peer in range(len(tables.links)):
+            for slot in (find_slot(tables, node, peer), find_slot(tables, peer, node)):
+                if tables.slots[slot]:
+                    rows[count] = tables.slots[slot] - 1
+                    count += 1
+    return count
+
+
+def find_tickets(tables: Tables, rows: Any, is_selected: Any, tickets: Any) -> int:
+    """Write the tickets on the connections ``rows`` that a matrix selects, and return their number."""
+    count = 0
+    for row in rows:
+        connection = tables.connections[row]
+        parcel = connection.first_parcel
+        while parcel != NONE and is_selected[connection.sender, connection.receiver]:
+            tickets[count] = tables.parcels[parcel].ticket
+            count += 1
+            parcel = tables.parcels[parcel].next
+    return count

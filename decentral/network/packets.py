@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import mmap
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import astuple
 from functools import cache
 from math import inf
@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from decentral import INFINITE_NS, AnyArray
+from decentral import INFINITE_NS, AnyArray, IntArray
 from decentral.network import congestion, jit, packet_loop, packet_records, packet_tables, tcp
 from decentral.network.bandwidth_sharing import Flow
 from decentral.network.model import NetworkModel
@@ -36,14 +36,17 @@ def load_packet_code() -> Any:
     tables = Tables._make(
         [*records, np.zeros(1, np.int32), np.zeros(1, np.int64), matrix, round_trip_ns, mask]
     )
+    rows = np.zeros(1, np.int64)
     examples = {
         packet_loop.add: (tables, 0, (0, 0, 0, 0), (0, 0)),
         packet_loop.run: (tables, 0),
         packet_loop.abort: (tables, 0, 0, 0),
-        packet_loop.continue_connections: (tables, 0, mask),
-        packet_loop.reset_connections: (tables, mask),
+        packet_loop.continue_connections: (tables, 0, rows, mask),
+        packet_loop.reset_connections: (tables, rows, mask),
         packet_loop.change_bandwidths: (tables, 0, matrix[:, 0], matrix[:, 0], matrix),
         packet_tables.fill_slots: (tables,),
+        packet_tables.find_rows: (tables, rows, rows),
+        packet_tables.find_tickets: (tables, rows, mask, rows),
     }
     return jit.compile_kernel([packet_loop, packet_tables, congestion, packet_records, tcp], examples)
 
@@ -60,7 +63,7 @@ class PacketFlows(Stateful):
         code = load_packet_code()
         self._is_compiled = code is not None
         self._loop = code or packet_loop
-        self._fill_slots = (code or packet_tables).fill_slots
+        self._lookup = code or packet_tables
         self._n = model.n
         self._key = model.seeds.integer("network/packets").to_bytes(8, "little") if settings.loss else None
         self._unreceived: dict[int, Flow] = {}
@@ -162,15 +165,34 @@ class PacketFlows(Stateful):
         """Pause the connections whose links are down in the matrix ``cut``."""
         self._tables = self._tables._replace(cut=self._view(cut))
 
-    def continue_connections(self, now_ns: int, is_back: NDArray[np.bool_]) -> None:
-        """Continue the connections whose links have just come back."""
+    def find_connections(self, nodes: Collection[int]) -> IntArray:
+        """Return sorted rows that include all connections from and to ``nodes``, for the methods below."""
+        count = int(self._tables.counters[0].connections)
+        pairs = 2 * len(nodes) * self._n
+        if count <= pairs:
+            return np.arange(count, dtype=np.int64)
+        rows = np.empty(pairs, np.int64)
+        found = self._lookup.find_rows(self._tables, self._view(np.fromiter(nodes, np.int64)), rows)
+        return np.unique(rows[:found])
+
+    def select_unreceived(self, rows: IntArray, is_selected: NDArray[np.bool_]) -> list[Flow]:
+        """Return the unreceived transfers of the connections ``rows`` in the matrix ``is_selected``."""
+        tickets = np.empty(len(self._tables.parcels), np.int64)
+        count = self._lookup.find_tickets(self._tables, self._view(rows), self._view(is_selected), tickets)
+        return [self._unreceived[each] for each in tickets[:count].tolist() if each in self._unreceived]
+
+    def continue_connections(self, now_ns: int, rows: IntArray, is_back: NDArray[np.bool_]) -> None:
+        """Continue the connections ``rows`` whose links have just come back."""
         self._grow(2 * int(self._tables.counters[0].parcels))
-        self._loop.continue_connections(self._tables, now_ns, self._view(is_back))
+        self._loop.continue_connections(self._tables, now_ns, self._view(rows), self._view(is_back))
         self._find_next_event()
 
-    def reset_connections(self, is_reset: NDArray[np.bool_]) -> None:
-        """Close the connections in the matrix ``is_reset``, after the caller has aborted their transfers."""
-        self._loop.reset_connections(self._tables, self._view(is_reset))
+    def reset_connections(self, rows: IntArray, is_reset: NDArray[np.bool_]) -> None:
+        """Close the connections in the matrix ``is_reset``, after the caller has aborted their transfers.
+
+        ``rows`` must include all of these connections.
+        """
+        self._loop.reset_connections(self._tables, self._view(rows), self._view(is_reset))
         self._find_next_event()
 
     def _find_next_event(self) -> None:
@@ -207,7 +229,7 @@ class PacketFlows(Stateful):
         if len(tables.slots) < 1.5 * len(tables.connections):
             slots = np.zeros(1 << (3 * len(tables.connections) // 2).bit_length(), np.int32)
             tables = tables._replace(slots=self._view(slots))
-            self._fill_slots(tables)
+            self._lookup.fill_slots(tables)
         self._tables = tables
 
     def _extend(self, name: str, table: Any, rows: int) -> Any:

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from functools import cache, cached_property, partial
-from itertools import islice, pairwise
+from itertools import chain, islice, pairwise
 from math import ceil, inf
 from operator import attrgetter, itemgetter
 from typing import Annotated, Literal, NamedTuple, TypeAlias
@@ -24,9 +23,11 @@ from pydantic import BaseModel, ConfigDict, Field
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import ConfigError, format_problem, format_ranges, format_toml_value, suggest_choice
 from decentral.files.text import FileName
+from decentral.network.conditions import Conditions
 from decentral.network.contacts import Contacts, RadioBandwidths
 from decentral.network.intervals import ActiveIntervals
-from decentral.network.model import BPS_PER_MBPS, MAX_MBPS, NS_PER_MS, Milliseconds, NetworkModel
+from decentral.network.link_blocks import Mask
+from decentral.network.model import MAX_MBPS, Milliseconds, NetworkModel
 from decentral.network.server_link import Server
 
 Seconds = Annotated[float, Ge(0), Le(1e9)]
@@ -112,8 +113,27 @@ class Period(BaseModel):
     @property
     def shapes_traffic(self) -> bool:
         """Whether the period changes any bandwidth or latency."""
-        values, factors = (self.rate_mbps, self.latency_ms), (self.rate_factor, self.latency_factor)
-        return values != (None, None) or factors != (1.0, 1.0)
+        return self.changes_bandwidth or self.changes_latency
+
+    @property
+    def changes_bandwidth(self) -> bool:
+        """Whether the period sets or multiplies any bandwidth."""
+        return self.rate_mbps is not None or self.rate_factor != 1.0
+
+    @property
+    def changes_latency(self) -> bool:
+        """Whether the period sets or multiplies any latency."""
+        return self.latency_ms is not None or self.latency_factor != 1.0
+
+    @property
+    def limits_pairs(self) -> bool:
+        """Whether the period changes the bandwidth of selected links, rather than of nodes."""
+        return self.to is not None and self.changes_bandwidth
+
+    @property
+    def scales_pairs(self) -> bool:
+        """Whether the period has a rate factor for selected links, which depends on earlier periods."""
+        return self.to is not None and self.rate_factor != 1.0
 
 
 def format_key_location(location: str, key: str) -> str:
@@ -223,26 +243,31 @@ class Stage(NamedTuple):
         from_s: the emulated time at which this state begins, in seconds.
         network: the bandwidths and latencies.
         cut: which links are down, with shape (n, n).
-        broken: which of these links are down because a node is offline or out of range. This value can be
-            broadcast to the shape of ``cut``.
     """
 
     from_s: float
     network: NetworkModel
     cut: NDArray[np.bool_]
-    broken: NDArray[np.bool_] = np.zeros((1, 1), dtype=bool)
 
 
-_NodeMask: TypeAlias = NDArray[np.bool_]
-"""A Boolean mask of shape (n,) that selects nodes."""
-_ResolvedPeriod: TypeAlias = tuple[Period, _NodeMask, _NodeMask]
-"""A period, with masks for its ``nodes`` and for the other ends of the links that it affects."""
+class ResolvedPeriod(NamedTuple):
+    """A period that changes the network, with the nodes that it selects.
 
+    Attributes:
+        period: the timeline entry.
+        span_ns: the start and the end of the time in which the period needs to be applied.
+        nodes: a mask of the period's ``nodes``.
+        to: a mask of the other ends of the links that the period affects.
+        ends: the nodes that the keys ``nodes`` and ``to`` select.
+        cover: a set of nodes that has at least one end of each affected link.
+    """
 
-def _links_between(nodes: _NodeMask, to: _NodeMask) -> NDArray[np.bool_]:
-    """Return an (n, n) mask of the links between two groups of nodes, in both directions."""
-    links: NDArray[np.bool_] = np.outer(nodes, to) | np.outer(to, nodes)
-    return links
+    period: Period
+    span_ns: tuple[int, int]
+    nodes: Mask
+    to: Mask
+    ends: frozenset[int]
+    cover: frozenset[int]
 
 
 def _add_server(stage: Stage, server: Server) -> Stage:
@@ -251,11 +276,6 @@ def _add_server(stage: Stage, server: Server) -> Stage:
     cut = np.pad(stage.cut, (0, 1))
     cut[:-1, -1], cut[-1, :-1] = apart.all(axis=1), apart.all(axis=0)
     return Stage(stage.from_s, server.connect(stage.network), cut)
-
-
-def _scale_bandwidth(bps: NDArray[np.float64] | float, factor: float) -> NDArray[np.float64] | float:
-    """Return ``bps * factor``. A factor of 0 also stops an unlimited link."""
-    return bps * factor if factor else 0.0
 
 
 def _spans_in_effect(periods: Sequence[Period]) -> list[tuple[int, int]]:
@@ -268,8 +288,7 @@ def _spans_in_effect(periods: Sequence[Period]) -> list[tuple[int, int]]:
     This is an optimization. Without it, a file with thousands of open-ended periods would have all of them
     reapplied whenever the network changes.
     """
-    # A rate factor for selected links depends on the bandwidths that earlier periods have set.
-    reads_earlier = any(period.to is not None and period.rate_factor != 1.0 for period in periods)
+    reads_earlier = any(period.scales_pairs for period in periods)
     spans, covered = [], dict[object, tuple[int, int]]()
     for period in reversed(periods):
         from_ns, until_ns = period.from_ns, period.until_ns
@@ -285,64 +304,6 @@ def _spans_in_effect(periods: Sequence[Period]) -> list[tuple[int, int]]:
             from_ns, until_ns = max(from_ns, before_ns), min(until_ns, after_ns)
         spans.append((from_ns, until_ns) if from_ns < until_ns else (INFINITE_NS, INFINITE_NS))
     return spans[::-1]
-
-
-class _ShapedNetwork:
-    """A mutable copy of a network's bandwidths and latencies, to which timeline changes are applied."""
-
-    def __init__(self, model: NetworkModel) -> None:
-        self._model = model
-        self._up, self._down = model.uplink_bps.copy(), model.downlink_bps.copy()
-        self._pair = None if model.pair_bps is None else model.pair_bps.copy()
-        self._latency_ns = model.latency_ns.astype(np.float64)
-        self.applied = 0
-
-    def apply(self, period: Period, nodes: _NodeMask, to: _NodeMask) -> None:
-        """Apply the bandwidth and latency changes of the timeline entry ``period`` to this network.
-
-        ``nodes`` and ``to`` are masks of the nodes at the two ends of the affected links.
-        """
-        self.applied += 1
-        if period.latency_ms is not None or period.latency_factor != 1.0:
-            links = _links_between(nodes, to)
-            if period.latency_ms is not None:
-                self._latency_ns[links] = period.latency_ms * NS_PER_MS
-            self._latency_ns[links] *= period.latency_factor
-        if period.rate_mbps is None and period.rate_factor == 1.0:
-            return
-        rate_bps = None if period.rate_mbps is None else period.rate_mbps * BPS_PER_MBPS
-        if period.to is None:
-            for rates in (self._up, self._down):
-                rates[nodes] = _scale_bandwidth(
-                    rates[nodes] if rate_bps is None else rate_bps, period.rate_factor
-                )
-            if self._pair is not None and rate_bps is None:
-                links = nodes | nodes[:, None]
-                self._pair[links] = _scale_bandwidth(self._pair[links], period.rate_factor)
-            return
-        if self._pair is None:
-            self._pair = np.full((self._model.n, self._model.n), np.inf)
-        links = _links_between(nodes, to)
-        down = self._down if self._model.settings.contention == "both" else np.inf
-        ends = np.minimum(self._up[:, None], down)
-        before = np.minimum(self._pair, ends)[links] if rate_bps is None else rate_bps
-        self._pair[links] = _scale_bandwidth(before, period.rate_factor)
-
-    def result(self) -> tuple[NetworkModel, NDArray[np.bool_]]:
-        """Return the resulting network, and an (n, n) mask of the links whose bandwidth is 0."""
-        outages = (self._up == 0)[:, None] | (self._down == 0)
-        if self._pair is not None:
-            outages |= self._pair == 0
-        if not self.applied:
-            return self._model, outages
-        network = replace(
-            self._model,
-            uplink_bps=np.maximum(self._up, 1.0),
-            downlink_bps=np.maximum(self._down, 1.0),
-            pair_bps=None if self._pair is None else np.maximum(self._pair, 1.0),
-            latency_ns=np.rint(self._latency_ns),
-        )
-        return network, outages
 
 
 class Timeline:
@@ -365,9 +326,10 @@ class Timeline:
 
     Attributes:
         network: the base network, including the server.
-        contacts: the argument ``contacts``.
-        notes: the argument ``notes``.
-        gaps: the argument ``gaps``.
+        contacts, radio, notes, gaps: the arguments of these names.
+        stages, stages_ns: the states of the base network, including the server, and when each one begins.
+        shaping: the periods that change a bandwidth or a latency.
+        cutting: the periods that cut links or take nodes offline.
         outage_periods: the periods that take links down, each with its location.
         changes_ns: the sorted times after 0 at which the network conditions change.
 
@@ -390,51 +352,43 @@ class Timeline:
     ) -> None:
         self._arguments = periods, network, regions, stages
         self._nodes, self._servers = network.n, int(server is not None)
-        self._stages = stages or [Stage(0.0, network, np.zeros((network.n, network.n), dtype=bool))]
+        self.stages = stages or [Stage(0.0, network, np.zeros((network.n, network.n), dtype=bool))]
         self.network = network
         self.contacts = contacts
         self.notes = notes
         self.gaps = gaps
-        self._radio = radio
+        self.radio = radio
         self._regions = regions
         problems = (each for location, period in periods for each in self._find_problems(location, period))
         if first_problems := list(islice(problems, _MAX_PROBLEMS)):
             raise ConfigError(first_problems)
         periods = [*gaps.fills, *periods]
         if server is not None:
-            self._stages = [_add_server(stage, server) for stage in self._stages]
+            self.stages = [_add_server(stage, server) for stage in self.stages]
             self.network = network = server.connect(network)
         self.outage_periods = [(location, period) for location, period in periods if period.causes_outage]
-        select_nodes, select_others = cache(self._select_nodes), cache(self._select_other_ends)
-        self._periods: list[_ResolvedPeriod] = [
-            (each, select_nodes(each.nodes), select_nodes(each.to) if each.to else select_others(each.nodes))
-            for _, each in periods
-        ]
-        self._shaping = [each for each in self._periods if each[0].shapes_traffic]
-        self._cutting = [each for each in self._periods if each[0].cut or each[0].away]
-        self._active_shaping = ActiveIntervals(_spans_in_effect([each[0] for each in self._shaping]))
-        self._active_cutting = ActiveIntervals(_spans_in_effect([each[0] for each in self._cutting]))
+        self._periods = [each for _, each in periods]
+        self.shaping = self._resolve([each for each in self._periods if each.shapes_traffic])
+        self.cutting = self._resolve([each for each in self._periods if each.cut or each.away])
         network_periods = [each for _, each in periods if each.shapes_traffic or each.causes_outage]
         times = {each.from_ns for each in network_periods} | {each.until_ns for each in network_periods}
-        self._stages_ns = [round(stage.from_s * NS_PER_S) for stage in self._stages]
-        times.update(self._stages_ns, () if contacts is None else contacts.changes_ns)
+        self.stages_ns = [round(stage.from_s * NS_PER_S) for stage in self.stages]
+        times.update(self.stages_ns, () if contacts is None else contacts.changes_ns)
         times.update(() if radio is None else radio.changes_ns)
         self.changes_ns = sorted(times - {0, INFINITE_NS})
-        self._base: tuple[int, int] | None = None  # indices of the current stage and radio bandwidths
-        self._shaped = _ShapedNetwork(network)
-        self._result = self._shaped.result()
         self._schedules: dict[int, ComputeSchedule | None] = {}
 
     def with_server(self, server: Server | None) -> Timeline:
         """Return a copy of this timeline whose network has ``server``, if any, as its last member."""
         return Timeline(
-            *self._arguments, contacts=self.contacts, radio=self._radio, gaps=self.gaps, server=server
+            *self._arguments, contacts=self.contacts, radio=self.radio, gaps=self.gaps, server=server
         )
 
     def compute_schedule(self, node: int) -> ComputeSchedule | None:
         """Return when ``node`` changes its speed or goes offline, or None if it does neither."""
         if node not in self._schedules:
-            periods = [period for period, nodes, _ in self._compute_periods if nodes[node]]
+            indices = sorted(chain.from_iterable(self._compute_periods[node]))
+            periods = [self._periods[index] for index in indices]
             self._schedules[node] = (
                 ComputeSchedule(periods, partial(self.reachable_peers, node)) if periods else None
             )
@@ -448,12 +402,26 @@ class Timeline:
         return [at_ns / NS_PER_S for at_ns in times_ns if at_ns < INFINITE_NS]
 
     @cached_property
-    def _compute_periods(self) -> list[_ResolvedPeriod]:
-        return [each for each in self._periods if each[0].away or each[0].compute_factor != 1.0]
+    def _compute_periods(self) -> list[list[list[int]]]:
+        """For each node, the indices of the periods that change its speed or take it offline, in groups."""
+        by_selector: dict[NodeSelector | None, list[int]] = {}
+        for index, period in enumerate(self._periods):
+            if period.away or period.compute_factor != 1.0:
+                by_selector.setdefault(period.nodes, []).append(index)
+        groups: list[list[list[int]]] = [[] for _ in range(self.network.n)]
+        for selector, indices in by_selector.items():
+            for node in np.flatnonzero(self._select_nodes(selector)).tolist():
+                groups[node].append(indices)
+        return groups
+
+    @cached_property
+    def _peer_conditions(self) -> Conditions:
+        return Conditions(self)
 
     def reachable_peers(self, node: int, at_ns: int) -> list[int]:
         """Return the nodes that can exchange messages with ``node`` in both directions at ``at_ns``."""
-        cut = self.conditions(bisect_right(self.changes_ns, at_ns)).cut
+        self._peer_conditions.move_to(at_ns)
+        cut = self._peer_conditions.cut
         reachable = ~(cut[node] | cut[:, node])
         reachable[node] = False
         peers: list[int] = np.flatnonzero(reachable).tolist()
@@ -462,73 +430,61 @@ class Timeline:
     @property
     def sets_bandwidths(self) -> bool:
         """Whether a period or the radio gives a link a finite bandwidth, other than 0 for an outage."""
-        return self._radio is not None or any(period.rate_mbps for period, _, _ in self._shaping)
+        return self.radio is not None or any(period.rate_mbps for period in self._periods)
 
     @property
     def adds_latency(self) -> bool:
         """Whether a period or a later stage of the network gives a link a latency."""
-        stages_ns = (stage.network.range_over_links(stage.network.latency_ns) for stage in self._stages)
-        return any(period.latency_ms for period, _, _ in self._shaping) or any(map(any, stages_ns))
+        stages_ns = (stage.network.range_over_links(stage.network.latency_ns) for stage in self.stages)
+        return any(period.latency_ms for period in self._periods) or any(map(any, stages_ns))
 
     @cached_property
     def rejoins_with_neighbor_model(self) -> bool:
         """Whether any node is set to copy a neighbor's model when it comes back online."""
-        return any(period.away and period.returns_with == "neighbor" for period, _, _ in self._periods)
+        return any(period.away and period.returns_with == "neighbor" for period in self._periods)
 
     def conditions(self, changes: int) -> Stage:
         """Return the state of the network after it has changed ``changes`` times. 0 gives the initial state.
 
-        ``changes_ns`` lists the times of the changes. The links of offline nodes count as down.
+        ``changes_ns`` lists the times of the changes. The links of offline nodes count as down. This method
+        computes all links. To follow the network through many changes, use ``Conditions``.
         """
         at_ns = self.changes_ns[changes - 1] if changes else 0
-        stage = bisect_right(self._stages_ns, at_ns) - 1
-        network, outages = self._network_at(at_ns, stage)
-        cut = self._stages[stage].cut | outages
-        broken = np.zeros_like(cut)
-        if self.contacts is not None:
-            broken[: self._nodes, : self._nodes] = self.contacts.out_of_range(at_ns)
-        self._active_cutting.move_to(at_ns)
-        for index in self._active_cutting.active:
-            period, nodes, to = self._cutting[index]
-            if period.away:
-                broken[nodes] = broken[:, nodes] = True
-            if period.cut:
-                cut |= _links_between(nodes, to)
-        return Stage(at_ns / NS_PER_S, network, cut | broken, broken)
+        conditions = Conditions(self)
+        conditions.move_to(at_ns)
+        return Stage(at_ns / NS_PER_S, conditions.network, conditions.cut)
 
-    def _network_at(self, at_ns: int, stage: int) -> tuple[NetworkModel, NDArray[np.bool_]]:
-        """Return the network at the time ``at_ns``, and a mask of the links whose bandwidth is 0.
+    def _resolve(self, periods: Sequence[Period]) -> list[ResolvedPeriod]:
+        """Return ``periods`` with their nodes. Periods that select the same nodes share the masks."""
 
-        ``stage`` is the index in ``self._stages`` of the base network at that time. Successive calls return
-        the same network object if nothing has changed, so callers can detect a change with ``is``.
-        """
-        base = stage, 0 if self._radio is None else bisect_right(self._radio.changes_ns, at_ns)
-        unchanged = self._active_shaping.move_to(at_ns)
-        active = self._active_shaping.active
-        if base != self._base or unchanged < self._shaped.applied:
-            model = self._stages[stage].network
-            if self._radio is not None:
-                bps = self._radio.bandwidths_at(at_ns)
-                if self._servers:
-                    bps = np.pad(bps, (0, 1), constant_values=np.inf)
-                caps = bps if model.pair_bps is None else np.minimum(model.pair_bps, bps)
-                model = replace(model, pair_bps=caps)
-            self._base, self._shaped = base, _ShapedNetwork(model)
-        elif len(active) == self._shaped.applied:
-            return self._result
-        for index in active[self._shaped.applied :]:
-            self._shaped.apply(*self._shaping[index])
-        self._result = self._shaped.result()
-        return self._result
+        @cache
+        def select(selector: NodeSelector | None) -> tuple[Mask, frozenset[int]]:
+            mask = self._select_nodes(selector)
+            return mask, frozenset(np.flatnonzero(mask).tolist())
 
-    def _select_nodes(self, selector: Sequence[int | str] | None) -> _NodeMask:
+        select_others = cache(self._select_other_ends)
+        unite = cache(frozenset[int].union)
+        resolved = []
+        for period, span_ns in zip(periods, _spans_in_effect(periods), strict=True):
+            nodes, members = select(period.nodes)
+            if period.to is None:
+                to = select_others(period.nodes)
+                ends = cover = members
+            else:
+                to, peers = select(period.to)
+                ends = unite(members, peers)
+                cover = min(members, peers, key=len)
+            resolved.append(ResolvedPeriod(period, span_ns, nodes, to, ends, cover))
+        return resolved
+
+    def _select_nodes(self, selector: Sequence[int | str] | None) -> Mask:
         """Return a mask of the nodes with the given numbers or regions. None selects all nodes."""
         mask = np.full(self._nodes, selector is None)
         for each in selector or ():
             mask[each if isinstance(each, int) else np.array(self._regions) == each] = True
         return np.append(mask, False) if self._servers else mask
 
-    def _select_other_ends(self, selector: Sequence[int | str] | None) -> _NodeMask:
+    def _select_other_ends(self, selector: Sequence[int | str] | None) -> Mask:
         """Return a mask of the other ends of the links that a period without the key ``to`` affects.
 
         These are the server and the nodes that ``selector`` does not select. If ``selector`` selects all
@@ -536,6 +492,17 @@ class Timeline:
         """
         nodes = self._select_nodes(selector)
         return np.ones_like(nodes) if nodes[: self._nodes].all() else ~nodes
+
+    @cached_property
+    def _is_unlimited(self) -> bool:
+        return self.network.unlimited
+
+    @cached_property
+    def _nodes_by_host(self) -> dict[str, set[int]]:
+        nodes: dict[str, set[int]] = {}
+        for node, host in enumerate(self.network.hosts or ()):
+            nodes.setdefault(host, set()).add(node)
+        return nodes
 
     def _find_problems(self, location: str, period: Period) -> Iterator[str]:
         """Yield an error message for each invalid setting of the timeline entry ``period``."""
@@ -572,7 +539,7 @@ class Timeline:
         if period.model_fields_set.isdisjoint(EFFECTS):
             advice = "add for example rate_factor = 0.5, cut = true or away = true"
             yield problem("from_s", "this period changes nothing", advice)
-        if period.rate_factor not in {0, 1} and period.rate_mbps is None and self.network.unlimited:
+        if period.rate_factor not in {0, 1} and period.rate_mbps is None and self._is_unlimited:
             yield problem(
                 "rate_factor",
                 "the network has unlimited bandwidth, so a factor has no effect",
@@ -598,12 +565,10 @@ class Timeline:
 
         All nodes on a host share its links, so the entry must list all of these nodes or none.
         """
-        hosts = self.network.hosts
-        if hosts is None or period.to is not None or (period.rate_mbps, period.rate_factor) == (None, 1.0):
+        if period.to is not None or not period.changes_bandwidth:
             return
         named = {*(period.nodes or ())}
-        for host in dict.fromkeys(hosts):
-            host_nodes = {node for node, each in enumerate(hosts) if each == host}
+        for host, host_nodes in self._nodes_by_host.items():
             if host not in named and named & host_nodes and not host_nodes <= named:
                 problem = (
                     f"the list has only some of the nodes on host {format_toml_value(host)}, "

@@ -13,6 +13,7 @@ from decentral.errors import format_number, format_problem
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.network import tcp
+from decentral.network.conditions import Conditions
 from decentral.network.model import NetworkModel
 
 MIN_USED_FRACTION = 0.8
@@ -69,15 +70,17 @@ def _uses_only_server(job: JobSpec) -> bool:
 
 
 def _sample_networks(job: JobSpec) -> Iterator[NetworkModel]:
-    """Yield the job's network, at evenly spread times if it changes."""
+    """Yield the job's network, at evenly spread times if it changes. Each overwrites the last."""
     world = job.world
     if world.timeline is None:
         yield world.network_with_server
         return
     timeline = world.timeline if world.server is None else world.timeline.with_server(world.server)
-    changes = len(timeline.changes_ns)
-    for number in range(0, changes + 1, changes // _SAMPLED_CHANGES + 1):
-        yield timeline.conditions(number).network
+    conditions = Conditions(timeline)
+    step = len(timeline.changes_ns) // _SAMPLED_CHANGES + 1
+    for at_ns in [0, *timeline.changes_ns][::step]:
+        conditions.move_to(at_ns)
+        yield conditions.network
 
 
 def _find_limits(job: JobSpec, network: NetworkModel) -> Iterator[_Limit]:
