@@ -169,9 +169,9 @@ def list_links(matrix, n):
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("first_seed", range(0, 100, 10))
+@pytest.mark.parametrize("first_seed", range(0, 100, 4))
 def test_conditions_equal_a_computation_from_scratch(first_seed):
-    for seed in range(first_seed, first_seed + 10):
+    for seed in range(first_seed, first_seed + 4):
         world = World(seed)
         timeline = world.build_timeline()
         n = timeline.network.n
