@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import compress
 from operator import attrgetter
 from typing import Any, ClassVar
 
@@ -100,8 +101,9 @@ class ChangingLinks(Links):
         """Return the transfers that hold a slot although their link is down, each sender's newest first."""
         flows = []
         nodes, is_cut = self._now.changed_nodes, self._now.cut
-        for sender, active in enumerate(self._active):
-            if active and (sender in nodes or not active.keys().isdisjoint(nodes)):
+        for sender in compress(range(self.model.n), self._active):
+            active = self._active[sender]
+            if sender in nodes or not active.keys().isdisjoint(nodes):
                 cut = [flow for receiver, flow in active.items() if is_cut[sender, receiver]]
                 flows += sorted(cut, key=_get_order, reverse=True)
         return flows

@@ -45,7 +45,9 @@ class Conditions:
         self.is_back = np.zeros((n, n), bool)
         self.is_reset = np.zeros((n, n), bool)
         self.changed_nodes: set[int] = set()
-        self._blocks: list[Block] = []
+        # The blocks in which ``is_back`` and ``is_reset`` have entries.
+        self._back_blocks: list[Block] = []
+        self._reset_blocks: list[Block] = []
         self._at_ns = 0
         self._stage = -1
         self.move_to(0)
@@ -68,24 +70,24 @@ class Conditions:
         if timeline.contacts is not None:
             nodes |= timeline.contacts.find_changed_nodes(self._at_ns, at_ns)
         self._at_ns = at_ns
-        for block in self._blocks:
-            self.is_back[block] = False
-            self.is_reset[block] = False
+        while self._back_blocks:
+            self.is_back[self._back_blocks.pop()] = False
+        while self._reset_blocks:
+            self.is_reset[self._reset_blocks.pop()] = False
         self.changed_nodes = nodes
-        self._blocks = list_blocks(nodes, self._n)
-        for block in self._blocks:
+        for block in list_blocks(nodes, self._n):
             self._update_links(block)
 
     def list_reconnected_senders(self) -> set[int]:
         """Return the senders of the links that have come back in the last move."""
         is_reconnected = np.zeros(self._n, bool)
-        for block in self._blocks:
+        for block in self._back_blocks:
             is_reconnected[block.senders] |= self.is_back[block].any(axis=1)
         return {*np.flatnonzero(is_reconnected).tolist()}
 
     def has_resets(self) -> bool:
         """Return whether any link has become ``broken`` in the last move."""
-        return any(self.is_reset[block].any() for block in self._blocks)
+        return bool(self._reset_blocks)
 
     def _count_outages(self, at_ns: int) -> set[int]:
         """Count the absences and cuts that start or end until ``at_ns``, and return their nodes."""
@@ -113,7 +115,13 @@ class Conditions:
         if self._cuts is not None:
             cut |= self._cuts[block] > 0
             cut |= self._cuts.T[block] > 0
-        self.is_back[block] |= self.cut[block] & ~cut
-        self.is_reset[block] |= broken & ~self.broken[block]
+        is_back = self.cut[block] & ~cut
+        if is_back.any():
+            self.is_back[block] |= is_back
+            self._back_blocks.append(block)
+        is_reset = broken & ~self.broken[block]
+        if is_reset.any():
+            self.is_reset[block] |= is_reset
+            self._reset_blocks.append(block)
         self.cut[block] = cut
         self.broken[block] = broken
