@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import compress
 from operator import attrgetter
 from typing import Any, ClassVar
@@ -261,7 +261,7 @@ class ChangingPacketLinks(ChangingLinks):
         else:
             super()._count_sent(sender, item)
 
-    def _count_dropped(self, sender: int, items: Iterable[MessageInfo], fate: Fate) -> None:
+    def _count_dropped(self, sender: int, items: Collection[MessageInfo], fate: Fate) -> None:
         for item in items:
             if (sender, item.sequence) in self._counted:
                 self._counted.remove((sender, item.sequence))

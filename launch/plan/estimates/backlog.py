@@ -9,6 +9,7 @@ All matrices have a row for each sender and a column for each receiver in a samp
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -17,6 +18,7 @@ from decentral import NS_PER_S, AnyArray, IntArray
 from decentral.launch.experiment.job_spec import Backlog, JobSpec
 from decentral.launch.experiment.traffic import Sending
 from decentral.network import tcp
+from decentral.network.conditions import Conditions
 from decentral.network.model import NetworkModel
 
 _SAMPLED_NODES = 48
@@ -59,7 +61,7 @@ def estimate_backlog(job: JobSpec, sending: Sending, peers: float) -> Backlog:
     grows = sending.queue == "backlog" and bool((lag_s >= load.round_s).any())
 
     # A message also waits during the latency, and until a slower receiver has finished its round.
-    latency_s = networks[0].latency_ns[np.ix_(load.nodes, load.nodes)] / NS_PER_S
+    latency_s = job.world.network.latency_ns[np.ix_(load.nodes, load.nodes)] / NS_PER_S
     waiting_s = latency_s + np.maximum(load.round_s.T - load.round_s, 0)
     waiting_s = np.minimum(waiting_s, load.duration_s - lag_s)
     messages = load.peers_per_receiver * load.rates * (kept * lag_s + served * waiting_s)
@@ -87,14 +89,15 @@ def _find_load(job: JobSpec, sending: Sending, peers: float) -> _Load:
     return _Load(nodes, round_s, duration_s, rates, peers)
 
 
-def _sample_networks(job: JobSpec, duration_s: float) -> list[NetworkModel]:
-    """Return the job's network, at evenly spread times if its bandwidths or latencies change."""
-    timeline = job.world.timeline
-    if timeline is None:
-        return [job.world.network]
-    times_ns = (np.arange(_SAMPLED_TIMES) + 0.5) / _SAMPLED_TIMES * duration_s * NS_PER_S
-    changes = np.searchsorted(timeline.changes_ns, times_ns, side="right")
-    return [timeline.conditions(int(count)).network for count in changes]
+def _sample_networks(job: JobSpec, duration_s: float) -> Iterator[NetworkModel]:
+    """Yield the job's network, at evenly spread times if it changes. Each overwrites the last."""
+    if job.world.timeline is None:
+        yield job.world.network
+        return
+    conditions = Conditions(job.world.timeline)
+    for number in range(_SAMPLED_TIMES):
+        conditions.move_to(round((number + 0.5) / _SAMPLED_TIMES * duration_s * NS_PER_S))
+        yield conditions.network
 
 
 def _find_served_fractions(network: NetworkModel, load: _Load, message_bytes: int) -> AnyArray:
