@@ -132,7 +132,8 @@ def _share_links(wanted_bps: AnyArray, uplink_bps: AnyArray, downlink_bps: AnyAr
         up_levels = _find_levels(np.minimum(wanted_bps, down_levels), uplink_bps)
         shares_bps = np.minimum(wanted_bps, up_levels[:, None])
         down_levels = _find_levels(shares_bps.T, downlink_bps)
-    return np.minimum(shares_bps, down_levels)
+    fair_bps: AnyArray = np.minimum(shares_bps, down_levels)
+    return fair_bps
 
 
 def _find_levels(wanted: AnyArray, capacities: AnyArray) -> AnyArray:
