@@ -2,7 +2,8 @@
 
 ``time`` runs ``quickstart`` without a report in three variants: without the counters of ages and utilization,
 as it is, and with ``run.log_messages``. The variants run at once, so that the machine's speed affects all
-alike. ``memory`` logs the messages of a short and of a long job. Further arguments go to ``decentral run``.
+alike. ``waits`` compares it in the same way with a variant that records no causes of waits. ``memory`` logs
+the messages of a short and of a long job. Further arguments go to ``decentral run``.
 """
 
 from __future__ import annotations
@@ -21,6 +22,10 @@ IMPORT = "from decentral.launch.worker import workload\n"
 REMOVE_COUNTERS = (
     "workload.LinkUsage = workload.MessageTracker = workload.MessageAges = lambda *_, **__: None"
 )
+REMOVE_WAITS = """
+from decentral.node.wait_causes import WaitCauses
+WaitCauses.add = WaitCauses.add_ended_by_message = WaitCauses.add_offline = lambda *_: None
+"""
 MANY_MESSAGES = """
 name = "many-messages"
 nodes = 16
@@ -34,11 +39,11 @@ run = { test_after = 100, log_messages = true }
 """
 
 
-def measure(arguments: list[str], *, has_counters: bool = True) -> dict[str, float]:
+def measure(arguments: list[str], *, removal: str = "") -> dict[str, float]:
     """Run an experiment, and return its CPU time, its largest process and the size of its logs."""
     with tempfile.TemporaryDirectory() as folder:
         # Every process of the run imports this module.
-        Path(folder, "sitecustomize.py").write_text(IMPORT + ("" if has_counters else REMOVE_COUNTERS))
+        Path(folder, "sitecustomize.py").write_text(IMPORT + removal)
         command = [sys.executable, "-m", "decentral", "run", *arguments, "--no-report", "--out", folder]
         process = subprocess.Popen(
             command, env=os.environ | {"PYTHONPATH": folder}, stdout=subprocess.DEVNULL
@@ -47,7 +52,7 @@ def measure(arguments: list[str], *, has_counters: bool = True) -> dict[str, flo
         process.returncode = os.waitstatus_to_exitcode(status)
         assert process.returncode == 0
         logs = list(Path(folder).rglob("*.jsonl"))
-        assert any(b"ages_from" in log.read_bytes() for log in logs) == has_counters
+        assert any(b"ages_from" in log.read_bytes() for log in logs) == (removal != REMOVE_COUNTERS)
         return {
             "cpu_s": round(usage.ru_utime + usage.ru_stime, 2),
             "peak_mb": round(usage.ru_maxrss / 1024),
@@ -61,7 +66,7 @@ def compare_times(arguments: list[str]) -> None:
     measure([*quickstart, "--set", "run.time_limit_s=0.1", "--arm", "DivShare"])  # This fills the caches.
     with ThreadPoolExecutor(3) as pool:
         variants = {
-            "without counters": pool.submit(measure, quickstart, has_counters=False),
+            "without counters": pool.submit(measure, quickstart, removal=REMOVE_COUNTERS),
             "counters": pool.submit(measure, quickstart),
             "message log": pool.submit(measure, [*quickstart, *LOGGED]),
         }
@@ -69,6 +74,19 @@ def compare_times(arguments: list[str]) -> None:
     for name, future in variants.items():
         result = future.result()
         print(json.dumps({"variant": name, **result, "ratio": round(result["cpu_s"] / baseline_s, 3)}))
+
+
+def compare_waits(arguments: list[str]) -> None:
+    """Print a JSON line with the CPU time relative to a variant without the causes of waits."""
+    quickstart = ["quickstart", *arguments]
+    measure([*quickstart, "--set", "run.time_limit_s=0.1", "--arm", "DivShare"])  # This fills the caches.
+    with ThreadPoolExecutor(2) as pool:
+        without, result = pool.map(lambda removal: measure(quickstart, removal=removal), [REMOVE_WAITS, ""])
+    print(
+        json.dumps(
+            {"with": result, "without": without, "ratio": round(result["cpu_s"] / without["cpu_s"], 3)}
+        )
+    )
 
 
 def compare_memory(arguments: list[str]) -> None:
@@ -83,9 +101,10 @@ def compare_memory(arguments: list[str]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("what", choices=("time", "memory"))
+    comparisons = {"time": compare_times, "waits": compare_waits, "memory": compare_memory}
+    parser.add_argument("what", choices=comparisons)
     options, arguments = parser.parse_known_args()
-    (compare_times if options.what == "time" else compare_memory)(arguments)
+    comparisons[options.what](arguments)
 
 
 if __name__ == "__main__":
