@@ -265,6 +265,21 @@ def test_a_rare_ignored_token_has_the_effect_that_it_has_in_pytorch():
     assert stored.name == "batched"
 
 
+@pytest.mark.slow
+def test_a_model_with_rare_padding_is_not_batched():
+    """Under vmap, the padding row of every model but the first would be trained."""
+
+    def make_model():
+        return nn.Sequential(nn.Embedding(ROWS, 2, padding_idx=3), nn.Flatten(), nn.Linear(12, 2))
+
+    inputs = np.random.default_rng(0).choice([0, 1, 2, ROWS - 1], size=(3000, 6))
+    inputs[613, 2] = 3
+    data = inputs, inputs[:, 0] % 2
+    task = dc.task(model=make_model, train=data, test=data)().load()
+    task.compiled = False
+    assert task.engine(Sgd(0.1, BATCH), {BATCH}).name == "eager"
+
+
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.parametrize("value", [-1, 2, 3, 5])
 @pytest.mark.parametrize("side", [0, 1])

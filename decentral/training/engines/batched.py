@@ -494,9 +494,6 @@ def try_batched_engine(
     only_parameters = len(model.parameters) == len(model.shapes) and not [*model.module.buffers()]
     if model.needs_conversion or not only_parameters:
         return None
-    # vmap applies an embedding's padding_idx only to the first model, and a trial may meet no padding.
-    if gpu_slots and any(getattr(layer, "padding_idx", None) is not None for layer in model.module.modules()):
-        return None
     x = draw_initial_model(model.factory, model.shapes, 0)
     model.load(x)
     engine = BatchedEngine(model, loss, prepare)
@@ -517,6 +514,11 @@ def try_batched_engine(
         raise_if_out_of_memory(error)
         return None
     return engine if engine.max_models > 1 else None
+
+
+def has_padding(model: FlatModel) -> bool:
+    """Return whether a layer has a ``padding_idx``, which ``vmap`` applies only to the first model."""
+    return any(getattr(layer, "padding_idx", None) is not None for layer in model.module.modules())
 
 
 def find_unequal_weights(model: FlatModel, samples: DataSplit, loss: Loss, prepare: Prepare) -> str | None:
