@@ -191,6 +191,10 @@ class LoadedQuadratic:
         """The description of the training samples, which have neither labels nor client IDs."""
         return Examples(count=len(self.optima))
 
+    def count_learner_bytes(self, nodes: int) -> int:
+        """Return the mean memory of a node's samples, momentum and float32 matrix."""
+        return self.optima.nbytes // nodes + (self.optimum.nbytes + self._matrix.nbytes) // 2
+
     def initial(self, seed: int) -> FloatArray:
         """Return an initial model with standard normal values, shape (d,)."""
         x = aligned_zeros(len(self.optimum))

@@ -277,6 +277,8 @@ class Footprint(NamedTuple):
         optimizer_bytes: the size of one node's optimizer state.
         data_bytes: the size of the samples that every interpreter with the task holds.
         mapped_data_bytes: the size of the samples in memory-mapped files, which all processes share.
+        learner_bytes: what a node's learner holds besides the model and the optimizer state.
+        evaluation_bytes: the temporary memory of an evaluation that has no activations.
         activations: the activations of one sample, or None if they could not be measured.
         scratch_bytes: the scratch memory of a compiled training step, or 0 for the other engines.
         trains_in_nodes: whether each node's process has its own copy of the compiled step.
@@ -296,6 +298,8 @@ class Footprint(NamedTuple):
     optimizer_bytes: int = 0
     data_bytes: int = 0
     mapped_data_bytes: int = 0
+    learner_bytes: int = 0
+    evaluation_bytes: int = 0
     activations: Activations | None = Activations()
     scratch_bytes: int = 0
     trains_in_nodes: bool = False

@@ -124,7 +124,7 @@ def estimate_memory(
         spawned: whether the processes that run torch are new interpreters instead of forks.
     """
     footprint = job.footprint
-    model, sent = _find_vector_bytes(job)
+    model, _ = _find_vector_bytes(job)
     state = footprint.optimizer_bytes
     all_nodes = job.arm.nodes if is_split else nodes
     remote_fraction = 1 - nodes / all_nodes
@@ -134,13 +134,9 @@ def estimate_memory(
     own = Counter[str]()
     own["models"] = nodes * _count_models(job, inline=inline) * model
     own["optimizer state"] = state if job.world.centralized else nodes * state
-    payloads = _count_payloads(job, remote_fraction)
-    own["messages"] = ceil(nodes * (payloads * sent + footprint.messages * MESSAGE_BYTES))
-    if job.arm.fragments.count > 1 and job.arm.fragments.map in ("per_tensor", "global"):
-        own["messages"] += _FRAGMENT_MAP_MODELS * sent
-    backlog = footprint.backlog
-    delayed_bytes = nodes * (backlog.models * sent + backlog.messages * MESSAGE_BYTES)
-    own[GROWING_QUEUES if backlog.grows else "delayed messages"] = ceil(delayed_bytes)
+    evaluators = 1 if inline else min(nodes, cores)
+    own["training"] = nodes * footprint.learner_bytes + evaluators * footprint.evaluation_bytes
+    own += _estimate_messages(job, nodes, remote_fraction)
     if has_observer:
         pair_bytes = PAIR_BYTES + CONNECTION_BYTES * job.world.network.settings.tcp
         own["connections"] = ceil(all_nodes * footprint.connections * pair_bytes)
@@ -178,6 +174,19 @@ def estimate_memory(
     max_trainers = _count_max_trainers(job, cores)
     may_stop_early = job.world.stop_target is not None
     return MemoryEstimate(own, shared, recorded, trainer, nodes + 2, max_trainers, may_stop_early)
+
+
+def _estimate_messages(job: JobSpec, nodes: int, remote_fraction: float) -> Counter[str]:
+    """Return the memory of the current and of the delayed messages of this many ``nodes``."""
+    _, sent = _find_vector_bytes(job)
+    payloads = _count_payloads(job, remote_fraction)
+    parts = Counter(messages=ceil(nodes * (payloads * sent + job.footprint.messages * MESSAGE_BYTES)))
+    if job.arm.fragments.count > 1 and job.arm.fragments.map in ("per_tensor", "global"):
+        parts["messages"] += _FRAGMENT_MAP_MODELS * sent
+    backlog = job.footprint.backlog
+    delayed_bytes = nodes * (backlog.models * sent + backlog.messages * MESSAGE_BYTES)
+    parts[GROWING_QUEUES if backlog.grows else "delayed messages"] = ceil(delayed_bytes)
+    return parts
 
 
 def _count_max_trainers(job: JobSpec, cores: int) -> int:

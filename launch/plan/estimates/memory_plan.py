@@ -42,6 +42,7 @@ from decentral.launch.plan.estimates.durations import estimate_rounds
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.trainers.local import load_task
 from decentral.notes import Note
+from decentral.tasks.synthetic import LoadedQuadratic
 from decentral.training.activations import Activations
 from decentral.training.engines.batched import MAX_BATCHED_MODELS
 from decentral.training.engines.compiled import MAX_EXPORTED_MEMORY_BYTES
@@ -134,7 +135,7 @@ def _measure_training(job: JobSpec, loaded: LoadedTask, engine: str | None, cach
     scratch_bytes = operations.measure_scratch_bytes(training.sgd) if engine == "compiled" else 0
     fits_nodes = 0 < scratch_bytes <= MAX_EXPORTED_MEMORY_BYTES and training.sgd.schedule is None
     step_batch = min(training.central_batch or batch, samples)
-    return Footprint(
+    footprint = Footprint(
         scratch_bytes=scratch_bytes * step_batch // training.sgd.batch,  # A shorter batch touches less of it.
         trains_in_nodes=fits_nodes,
         optimizer_bytes=_count_optimizer_bytes(job),
@@ -147,6 +148,13 @@ def _measure_training(job: JobSpec, loaded: LoadedTask, engine: str | None, cach
         uses_torch=operations.is_torch_model,
         launcher_has_torch="torch" in sys.modules,
         samples_per_round=steps * batch,
+    )
+    if not isinstance(loaded, LoadedQuadratic):
+        return footprint
+    return footprint._replace(
+        data_bytes=loaded.optima.nbytes,
+        learner_bytes=loaded.count_learner_bytes(training.nodes),
+        evaluation_bytes=2 * loaded.optima.nbytes,  # the differences, and their products with the matrix
     )
 
 

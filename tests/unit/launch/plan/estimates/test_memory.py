@@ -80,6 +80,21 @@ def test_counted_models_match_the_allocations_of_an_inline_job(algorithm: str, t
     assert 0.9 < (parts["models"] + parts["messages"] + parts["evaluation snapshots"]) / peak < 1.4
 
 
+@pytest.mark.slow
+def test_the_samples_and_the_evaluation_of_the_quadratic_task_are_counted(tmp_path: Path) -> None:
+    data = {"name": "quadratic", "settings": {"d": 20_000, "rows": 64, "correlation": "none"}}
+    job = make_job("dpsgd", data=data)
+    run_for_outcome(make_algorithm_arm("dpsgd"), tmp_path / "imports")
+    tracemalloc.start()
+    try:
+        assert run_for_outcome(job.arm, tmp_path / "job").state == "done"
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    estimate = estimate_memory(job, job.arm.nodes, inline=True)
+    assert 0.72 < peak / (estimate.total - estimate.parts["interpreters"]) < 1.15
+
+
 def test_activations_are_the_saved_inputs_without_the_weights() -> None:
     model = nn.Sequential(nn.Linear(10, 300), nn.ReLU(), nn.Linear(300, 2))
     assert measure_activations(lambda count: model(torch.ones(count, 10))) == (4 * (10 + 300), 4 * 300)
