@@ -303,7 +303,7 @@ def _write_arrays(folder: Path, arrays: dict[str, AnyArray | ChunkedArray]) -> N
                     file.flush()
                     os.fsync(file.fileno())
             checksums = {path.name: _compute_checksum(path) for path in list_files(entry, "*.npy")}
-            (entry / _CHECKSUM_FILE).write_text(json.dumps(checksums), encoding="utf-8")
+            (entry / _CHECKSUM_FILE).write_text(json.dumps(checksums), encoding="utf-8", newline="\n")
             damaged = _publish_entry(entry, folder)
         finally:
             shutil.rmtree(scratch, ignore_errors=True)

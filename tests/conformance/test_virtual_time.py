@@ -124,6 +124,7 @@ class HashingNode:
     def __call__(self, communicator: Communicator) -> None:
         n, plan = self.case.model.n, self.case.rounds[self.node]
         communicator.serve(self.serve)
+        communicator.declare_answer(message(self.node, 0, 0, 6), reads_model=False)
         for t, each in enumerate(plan):
             if communicator.now_ns() >= self.case.limit_ns:
                 break

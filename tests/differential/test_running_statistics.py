@@ -41,6 +41,7 @@ CASES = {
     "teacher": ("teacher:Teacher", RING, None),
     "pens": ({"name": "pens:Pens", "selection_rounds": 5}, {}, None),
     "fedbuff": ({"name": "fedbuff:FedBuff", "concurrency": 4, "buffer": 2}, {"run.max_rounds": 60}, None),
+    "coordinated_pulls": ("coordinated_pulls:CoordinatedPulls", {}, None),
     "loops": ("loops:Mosaic", RING | {"fragments.count": 3}, "mosaic"),
     "deadline": ({"name": "deadline:Mosaic", "deadline_s": 1000.0}, RING | {"fragments.count": 3}, None),
     "divshare_measured": (
