@@ -595,7 +595,7 @@ class Timekeeper(Stateful):
         totals = self._links.totals(node_id)
         measured = None if self._links.meter is None else self._links.meter.take(node_id, at_ns)
         delays = None if self._links.tracker is None else self._links.tracker.take(node_id)
-        dropped = self._links.abandoned.pop(node_id, ())
+        dropped = tuple(self._links.abandoned.pop(node_id, ()))
         self._messages.append(
             AdvanceGrant(
                 node_id, at_ns, complete, arrived, served, started, totals, measured, delays, in_vain, dropped
@@ -639,7 +639,7 @@ class Timekeeper(Stateful):
                 if self._nodes[node_id].served or node_id in self._links.started:
                     served, started = self._take_updates(node_id)
                     if served or started:
-                        dropped = self._links.abandoned.pop(node_id, ())
+                        dropped = tuple(self._links.abandoned.pop(node_id, ()))
                         self._messages.append(TransferUpdate(node_id, served, started, dropped))
                         self._needed.update([request.requester for request in served])
         messages, self._messages = self._messages, []

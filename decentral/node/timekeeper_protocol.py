@@ -124,7 +124,7 @@ class AdvanceGrant(NamedTuple):
     measured: Measurements | None = None
     delays: list[Delays] | None = None
     in_vain: bool = False
-    dropped: Sequence[int] = ()
+    dropped: tuple[int, ...] = ()
 
 
 class TransferUpdate(NamedTuple):
@@ -137,7 +137,7 @@ class TransferUpdate(NamedTuple):
     node: int
     served: list[Served]
     started: list[int]
-    dropped: Sequence[int] = ()
+    dropped: tuple[int, ...] = ()
 
 
 class Stop(NamedTuple):

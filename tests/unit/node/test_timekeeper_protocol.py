@@ -67,7 +67,7 @@ FROM_TIMEKEEPER = st.one_of(
         st.none() | MEASURED,
         st.none() | st.lists(DELAYS, max_size=5),
     ),
-    st.builds(TransferUpdate, NODE, SERVED, NUMBERS),
+    st.builds(TransferUpdate, NODE, SERVED, NUMBERS, NUMBERS.map(tuple)),
     st.builds(Stop, NODE, TIME, SERVED, NUMBERS, TOTALS),
     st.builds(NodeFailed, NODE, NODE, TIME),
     st.builds(DeadlockNotice, NODE, st.text(), NUMBERS),
