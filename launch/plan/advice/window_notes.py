@@ -35,11 +35,13 @@ def describe_window_limit(job: JobSpec) -> list[str]:
     """Return a note if the window holds a link far below its bandwidth, and a round needs several windows."""
     world = job.world
     window_bytes = world.network.settings.window_bytes
-    if not world.network.settings.tcp or world.centralized or _estimate_link_bytes(job) <= window_bytes:
+    if not world.network.settings.tcp or world.centralized:
         return []
     limits = (limit for network in _sample_networks(job) for limit in _find_limits(job, network))
     worst = min(limits, default=None)
     if worst is None or worst.fraction >= MIN_USED_FRACTION:
+        return []
+    if _estimate_link_bytes(job) <= window_bytes:  # This comes last, because it may emulate some rounds.
         return []
     sender, receiver = ("the server" if end == world.nodes else f"node {end}" for end in worst[2:])
     problem = (
