@@ -11,6 +11,7 @@ import numpy as np
 from decentral import NS_PER_S, IntArray
 from decentral.errors import format_number, format_problem
 from decentral.launch.experiment.job_spec import JobSpec
+from decentral.launch.experiment.traffic import must_measure_traffic
 from decentral.launch.plan.estimates.traffic import estimate_traffic
 from decentral.network import tcp
 from decentral.network.conditions import Conditions
@@ -35,13 +36,15 @@ def describe_window_limit(job: JobSpec) -> list[str]:
     """Return a note if the window holds a link far below its bandwidth, and a round needs several windows."""
     world = job.world
     window_bytes = world.network.settings.window_bytes
-    if not world.network.settings.tcp or world.centralized:
+    if not world.network.settings.tcp or world.centralized or np.isinf(window_bytes):
+        return []
+    if not must_measure_traffic(job) and _estimate_link_bytes(job) <= window_bytes:
         return []
     limits = (limit for network in _sample_networks(job) for limit in _find_limits(job, network))
     worst = min(limits, default=None)
     if worst is None or worst.fraction >= MIN_USED_FRACTION:
         return []
-    if _estimate_link_bytes(job) <= window_bytes:  # This comes last, because it may emulate some rounds.
+    if _estimate_link_bytes(job) <= window_bytes:  # Traffic is measured last, because that takes time.
         return []
     sender, receiver = ("the server" if end == world.nodes else f"node {end}" for end in worst[2:])
     problem = (
