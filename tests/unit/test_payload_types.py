@@ -76,10 +76,9 @@ def test_a_wrong_layout_is_refused(layouts: object) -> None:
 def test_shared_memory_takes_vectors_of_any_dtype() -> None:
     memory = PayloadMemory(2, 1 << 16)
     sent = [message(values, sequence=number) for number, values in enumerate(ARRAYS)]
-    by_socket = memory.stage(0, [(1, each) for each in sent], ())
-    assert [each.sequence for _, each in by_socket] == [
-        each.sequence for each in sent if each.values.ndim != 1
-    ]
+    memory.stage(0, [(1, each) for each in sent], ())
+    by_socket = memory.send(1, sent)
+    assert [each.sequence for each in by_socket] == [each.sequence for each in sent if each.values.ndim != 1]
     for each in sent:
         taken = memory.take(0, each.sequence)
         assert each.values.ndim != 1 if taken is None else describe(taken.values) == describe(each.values)
