@@ -72,6 +72,7 @@ class Scheduler:
         payloads: For each node, the batches of messages from other nodes that it has not read yet.
         staged: The messages that their receivers fetch when they need them, each with its receiver, by
             (sender, sequence number).
+        awaited: For each node, the (sender, sequence number) of the latest message that it found not staged.
     """
 
     def __init__(
@@ -92,6 +93,7 @@ class Scheduler:
         self.control_messages: defaultdict[int, deque[TimekeeperMessage]] = defaultdict(deque)
         self.payloads: defaultdict[int, deque[list[Message]]] = defaultdict(deque)
         self.staged: dict[tuple[int, int], Outgoing] = {}
+        self.awaited: dict[int, tuple[int, int]] = {}
         self._tasks: dict[int, _Task] = {}
         self._ready: deque[int] = deque()
         self._cancelled = False
@@ -308,9 +310,17 @@ class InlineClient(Stateful):
             self.meta_bytes += header_bytes(self._batches.next(destination), messages)
             if self._stages_payloads and messages[0].kind in _STAGED_KINDS:
                 for message in messages:
-                    self._scheduler.staged[self._node, message.sequence] = destination, message
+                    self._stage_or_deliver(destination, message)
             else:
                 self._scheduler.deliver(destination, messages)
+
+    def _stage_or_deliver(self, destination: int, message: Message) -> None:
+        """Leave ``message`` for its receiver to fetch, unless the receiver is already waiting for it."""
+        key = self._node, message.sequence
+        if self._scheduler.awaited.get(destination) == key:
+            self._scheduler.deliver(destination, [message])
+        else:
+            self._scheduler.staged[key] = destination, message
 
     def stage(self, outgoing: Sequence[Outgoing], queued: Container[int]) -> None:
         """Do nothing. Other clients use this method to let receivers read a message's data early.
@@ -324,7 +334,10 @@ class InlineClient(Stateful):
         The message is removed from the dictionary. Return None if it is not there.
         """
         entry = self._scheduler.staged.pop((sender, sequence), None)
-        return None if entry is None else entry[1]
+        if entry is None:
+            self._scheduler.awaited[self._node] = sender, sequence
+            return None
+        return entry[1]
 
     def observe(self, message: Message) -> None:
         """Pass a copy of the node's model to the observer, which evaluates the average of the nodes' models.

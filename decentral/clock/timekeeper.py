@@ -38,6 +38,7 @@ node which requests to answer, as soon as another node depends on them.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
@@ -177,10 +178,11 @@ class Timekeeper(Stateful):
         stages_all: For each node, 1 if receivers can read all its payloads from shared memory as soon as
             they are enqueued, except for requests and answers. Any other node is notified as soon as a
             receiver needs a payload.
+        announces_first: Whether nodes may announce messages before they have computed their payloads.
     """
 
     SAVED_AS: ClassVar[Mapping[str, str]] = {"_lower_bounds": "_promises"}
-    NOT_SAVED: ClassVar[str] = "_limit_ns _patience_ns stages_all"
+    NOT_SAVED: ClassVar[str] = "_limit_ns _patience_ns stages_all announces_first _round_arrivals"
 
     def __init__(
         self,
@@ -208,6 +210,10 @@ class Timekeeper(Stateful):
         self.staying = len(eager)
         self.over = False
         self.stages_all: Sequence[int] = bytes(len(eager))
+        self.announces_first = False
+        # For each node, the (index in ``arrived``, round, slot) of the messages that a grant may call early.
+        # Without these entries, a resumed node only waits for more payloads than it needs.
+        self._round_arrivals: defaultdict[int, list[tuple[int, int, int]]] = defaultdict(list)
         self._messages: list[TimekeeperMessage] = []  # The control messages that advance() returns next.
         self._needed: set[int] = set()  # The nodes whose payloads or answers another node needs.
         self._answer_forms: dict[int, AnswerForm] = {}  # What each node has declared that it answers.
@@ -526,6 +532,8 @@ class Timekeeper(Stateful):
         counts[tag] = counts.get(tag, 0) + 1
         if ANY_TAG < tag < BUSY:  # A message from ``Node.send`` also ends ``Node.listen``.
             counts[ANY_TAG] = counts.get(ANY_TAG, 0) + 1
+            if self.announces_first:
+                self._round_arrivals[node_id].append((len(node.arrived) - 1, tag, fragment))
         if node.waiting:
             advance_request = node.advance_request
             assert advance_request is not None
@@ -596,15 +604,31 @@ class Timekeeper(Stateful):
         measured = None if self._links.meter is None else self._links.meter.take(node_id, at_ns)
         delays = None if self._links.tracker is None else self._links.tracker.take(node_id)
         dropped = tuple(self._links.abandoned.pop(node_id, ()))
-        self._messages.append(
-            AdvanceGrant(
-                node_id, at_ns, complete, arrived, served, started, totals, measured, delays, in_vain, dropped
-            )
+        early = self._take_early(node_id, advance_request.tag) if self.announces_first else ()
+        grant = AdvanceGrant(
+            node_id,
+            at_ns,
+            complete,
+            arrived,
+            served,
+            started,
+            totals,
+            measured,
+            delays,
+            in_vain,
+            dropped,
+            early,
         )
+        self._messages.append(grant)
         self._needed.update([request.requester for request in served])
         self._needed.update(
             [sender for sender, sequence in arrived if sequence < 0 or not self.stages_all[sender]]
         )
+
+    def _take_early(self, node_id: int, awaited_tag: int) -> tuple[tuple[int, int, int], ...]:
+        """Return ``AdvanceGrant.early``: the arrived messages of rounds that the node has not asked for."""
+        arrivals = self._round_arrivals.pop(node_id, ())
+        return tuple([(index, tag, slot) for index, tag, slot in arrivals if tag != awaited_tag])
 
     def _bound_after_grant(self, at_ns: int, lookahead_ns: int) -> int:
         """Return the earliest time at which a node can send again after its clock is set to ``at_ns``.

@@ -13,7 +13,8 @@ for the payload, which takes no emulated time. Real delays therefore cannot chan
 **Payloads are pushed as late as possible.** An asynchronous node keeps a payload until the timekeeper reports
 that its transfer has started. A message that is dropped from the send queue therefore costs no real traffic.
 A synchronous node pushes at once, because all of its messages are needed. If nodes share memory, payloads are
-*staged*: they are written to shared memory as soon as they are enqueued.
+*staged*: they are written to shared memory as soon as they are enqueued. A node that trains after it has
+announced its messages does both after that training (``decentral.node.postponed``).
 
 **A node never acts before its lower time bound.** This bound is the earliest time at which the node can act
 again, and the timekeeper lets other nodes advance to it. Acting earlier would change their past, so it raises
@@ -34,6 +35,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from math import inf
 from operator import attrgetter, index
 from typing import ClassVar, Protocol, TypeAlias, TypeVar
@@ -56,6 +58,7 @@ from decentral.messages import (
 )
 from decentral.node.message_ages import MessageAges
 from decentral.node.payload_buffers import ReceiveBuffer, SendBuffer
+from decentral.node.postponed import PostponedWork, create_placeholder
 from decentral.node.timekeeper_protocol import (
     BUSY,
     COMPUTING,
@@ -121,7 +124,7 @@ class TimekeeperClient(Protocol):
         """Return a payload that ``sender`` has left for this node to fetch, for example in shared memory.
 
         Return None if the payload of message number ``sequence`` is not there. It then comes through
-        ``receive``.
+        ``receive``, or ``receive`` returns None once it has been staged.
         """
 
     def observe(self, message: Message) -> None:
@@ -248,12 +251,13 @@ class Communicator(Stateful):
             another process trains that model.
         flush_log: Runs the node's postponed evaluations (see ``NodeLog``). The communicator calls it after it
             has announced that the node computes or waits.
+        postponed: A training that runs after the node's next request, and the work that needs its result.
     """
 
     SAVED_AS: ClassVar[Mapping[str, str]] = {"_pending_answers": "_owed"}
     NOT_SAVED: ClassVar[str] = (
         "_node _client _eager _pushes_at_once _limit_ns payload_bytes flush_log _server _tentative "
-        "was_complete was_in_vain answers_read_model _before_looks _dropped"
+        "was_complete was_in_vain answers_read_model _before_looks _dropped postponed"
     )
     NO_LONGER_SAVED: ClassVar[str] = "_flush"
     OPTIONAL: ClassVar[str] = "ages"
@@ -285,6 +289,7 @@ class Communicator(Stateful):
         self.interrupted = self.was_complete = self.was_in_vain = False
         self.answers_read_model = False
         self.flush_log: Callable[[], None] = lambda: None
+        self.postponed = PostponedWork()
         self._node = node
         self._client = client
         self._eager = self._pushes_at_once = eager
@@ -421,8 +426,8 @@ class Communicator(Stateful):
         if exceeds_bound:
             # Raise the lower time bound first, so that other nodes can advance during the work.
             self._request_advance(wake_ns=end_ns, tag=COMPUTING)
-        elif self._tentative:
-            self._client.request_advance(AdvanceRequest(self._node, self._now_ns, [], BUSY, 0, end_ns, 0))
+        else:
+            self._confirm_lookahead(end_ns)
         # An evaluation does not poll. If other nodes may still need payloads, it therefore follows the work.
         if self._eager:
             self.flush_log()
@@ -434,6 +439,24 @@ class Communicator(Stateful):
                 self._request_advance(wake_ns=end_ns, tag=COMPUTING)
             return result, self._wait_for_grant(lambda: "the end of its local training", patient=patient)
         return result, []
+
+    def can_postpone(self, duration_ns: int) -> bool:
+        """Return whether a training needs no grant. A node must not wait for one while it could train."""
+        return self._now_ns + duration_ns <= self._promised_ns and self._server is None
+
+    def postpone(self, training: Callable[[Poll | None], object], duration_ns: int) -> None:
+        """Like ``compute``, but run ``training`` after the node's next request to the timekeeper."""
+        end_ns = self._now_ns + duration_ns
+        self._before_looks = None
+        self._confirm_lookahead(end_ns)
+        self.postponed.add(self.flush_log)
+        self.postponed.add(partial(training, None))
+        self._now_ns = end_ns
+
+    def _confirm_lookahead(self, end_ns: int) -> None:
+        """Tell the timekeeper that the node sends nothing before ``end_ns``, if that was only tentative."""
+        if self._tentative:
+            self._client.request_advance(AdvanceRequest(self._node, self._now_ns, [], BUSY, 0, end_ns, 0))
 
     def put(
         self,
@@ -478,6 +501,9 @@ class Communicator(Stateful):
             items.append(MessageInfo(receiver, nbytes, sequence, tag, get_slot(message), role))
             numbered.append((receiver, message.numbered(sequence)))
         self._puts.append(Enqueue(when_ns, queue, items))
+        if self.postponed.is_pending:  # ``push`` stages these payloads, and wakes their receivers.
+            self.postponed.add(partial(self._push, numbered))
+            return
         self._client.stage(numbered, self._send_buffer)
         if self._pushes_at_once:
             self._push(numbered)
@@ -555,6 +581,13 @@ class Communicator(Stateful):
             self.flush_log()
         return self._wait_for_grant(describe, patient=patient)
 
+    def fetch_payload(self, placeholder: Message) -> Message:
+        """Wait for the payload of an early message, and return the complete message."""
+        message = self._wait_for_payload(placeholder.sender, placeholder.sequence)
+        if message is None:
+            raise RunFailed(f"node {placeholder.sender} failed before it sent a message to node {self._node}")
+        return message if placeholder.delays is None else message.with_delays(placeholder.delays)
+
     def note_taken(self, messages: Sequence[Message]) -> None:
         """Record that the algorithm takes the arrived ``messages`` now."""
         if messages:
@@ -629,6 +662,7 @@ class Communicator(Stateful):
             request = request._replace(wake_ns=wake_ns, until_ns=request.wake_ns)
         self._lookahead_ns, self._wake_ns = lookahead_ns, wake_ns
         self._client.request_advance(request)
+        self.postponed.finish()
 
     def _wait_for_grant(self, describe: Callable[[], str], *, patient: bool = False) -> list[Message]:
         """Wait for the timekeeper's permission to advance the node's time, and return the new messages.
@@ -652,7 +686,7 @@ class Communicator(Stateful):
         lookahead_ns = 0 if self.interrupted else self._lookahead_ns
         self._promised_ns = max(grant.at_ns, min(grant.at_ns + lookahead_ns, self._limit_ns))
         self.totals = grant.totals
-        payloads = [self._wait_for_payload(sender, sequence) for sender, sequence in grant.arrived]
+        payloads = self._collect_payloads(grant)
         if grant.delays:
             payloads = [
                 payload and payload.with_delays(delays)
@@ -665,6 +699,17 @@ class Communicator(Stateful):
                 for payload, age_ns in zip(payloads, grant.measured.ages_ns, strict=True)
             ]
         return [payload for payload in payloads if payload is not None]
+
+    def _collect_payloads(self, grant: AdvanceGrant) -> list[Message | None]:
+        """Return the result of ``_wait_for_payload`` for each arrived message, or its placeholder."""
+        placeholders = {
+            index: create_placeholder(*grant.arrived[index], round_, slot)
+            for index, round_, slot in grant.early
+        }
+        return [
+            placeholders.get(index) or self._wait_for_payload(sender, sequence)
+            for index, (sender, sequence) in enumerate(grant.arrived)
+        ]
 
     def _poll(self, until: int | None = None) -> None:
         """Handle pending input from the timekeeper and from other nodes while this node is training.
@@ -792,8 +837,8 @@ class Communicator(Stateful):
 
         Return None if the sender failed before it delivered the payload.
         """
-        message = self._client.take_staged(sender, sequence)
-        while message is None and (message := self._receive_buffer.take(sender, sequence)) is None:
+        take_staged, take_received = self._client.take_staged, self._receive_buffer.take
+        while (message := take_staged(sender, sequence) or take_received(sender, sequence)) is None:
             description = f"the payload of message {sequence} from node {sender}"
             silent = self.losses.is_silent(sender)  # Even then, its payload may be among the unread input.
             if not self._receive_input(description.__str__, block=not silent) and silent:

@@ -67,6 +67,7 @@ class LifeCycle:
                 parts.model.begin_round()
             averagings = parts.model.choice.averagings
             yield self._core.finished
+            self._core.communicator.postponed.finish()
             parts.inqueue.check_leftovers(self._core.finished)
             if parts.model.choice.count_deferred():
                 parts.round_log.note_aggregated([])
@@ -107,6 +108,7 @@ class LifeCycle:
             RunFailed: The algorithm returned before its last round, so its neighbors would wait forever.
         """
         parts = self.parts
+        self._core.communicator.postponed.finish()
         if parts.steps.count >= parts.local_steps:  # Otherwise, the round would have had further steps.
             parts.model.choice.count_deferred()
         parts.evaluator.evaluate_before(self._now())  # Undoing the round must not change earlier points.

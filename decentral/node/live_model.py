@@ -29,6 +29,7 @@ from decentral.messages import Message
 from decentral.mixing import Mixer, is_built_in, is_elementwise, mix_in_blocks
 from decentral.node.model_choice import ChoiceRules, ModelChoice
 from decentral.node.ordered_copies import JoinedCopy, SeparateCopies
+from decentral.node.postponed import PostponedWork
 from decentral.node.running_statistics import RunningStatistics
 from decentral.training.interfaces import Learner, Shapes
 
@@ -55,6 +56,7 @@ class LiveModel:
         copies_messages: Whether the algorithm may write to messages, so that it must get copies.
         separates_fragments: Whether each fragment gets its own memory, because it may outlive the others.
         rules: The settings that affect which version of the model is evaluated.
+        postponed: The node's postponed training. While there is one, only ``message`` may be called.
 
     Attributes:
         whole: The learner's full vector, including the entries that are not exchanged.
@@ -74,7 +76,9 @@ class LiveModel:
         copies_messages: bool = False,
         separates_fragments: bool = False,
         rules: ChoiceRules = ChoiceRules(),  # noqa: B008 - a tuple is immutable
+        postponed: PostponedWork | None = None,
     ) -> None:
+        self._postponed = postponed or PostponedWork()
         self.copies_messages = copies_messages
         self._allocate = allocate
         self._separates_fragments = separates_fragments
@@ -157,11 +161,14 @@ class LiveModel:
             self.x -= self._start
             self.x += self._live
             self.statistics.clip_between(self.x, trained, self._live)
-        self.statistics.note_training(self.x)
         self._live = self._start = self._personal_before = None
+        self.clear_cache()
+        self._postponed.then(self._note_trained)
+
+    def _note_trained(self) -> None:
+        self.statistics.note_training(self.x)
         self.choice.trained = True
         self.choice.stepped()
-        self.clear_cache()
 
     def aggregate(
         self, mix: Mixer, received: Sequence[Message], fragments: FragmentMap, *, model_order: bool = False
@@ -248,7 +255,7 @@ class LiveModel:
             self._pools = [get_pool(size) for size in {len(self.x), *fragments.sizes}]
             self._ordered = SeparateCopies(self.x, fragments, self._allocate)
         else:
-            self._ordered = JoinedCopy(self.x, fragments, self._allocate)
+            self._ordered = JoinedCopy(self.x, fragments, self._allocate, self._postponed)
         return self._ordered
 
     def _copy_in_fragment_order(self, fragments: FragmentMap) -> FloatArray:
@@ -265,13 +272,16 @@ class LiveModel:
         """
         ordered = self._get_ordered(fragments)
         cached = self._messages.get(k)
-        if cached and self.copies_messages and not have_equal_bits(cached.values, ordered.get_fragment(k)):
-            cached = None  # torch.from_numpy can write even to a read-only array.
+        # torch.from_numpy can write even to a read-only array, but nobody has seen a guarded message.
+        may_be_changed = self.copies_messages and not self._postponed.is_pending
+        if cached and may_be_changed and not have_equal_bits(cached.values, ordered.get_fragment(k)):
+            cached = None
         if cached is None or cached.round != t or cached.age != age:
             values = ordered.get_fragment(k)
-            cached = Message(self._node, t, k, values, fragments.map_hash, now_ns, age=age)
             if self.copies_messages:
-                cached = cached.copied(writable=False)
+                values = self._postponed.copy_later(values)
+            cached = Message(self._node, t, k, values, fragments.map_hash, now_ns, age=age)
+            self._postponed.guard(cached)
             self._messages[k] = cached
         return cached
 

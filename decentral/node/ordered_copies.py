@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 
 from decentral import FloatArray
 from decentral.buffers import Allocator
 from decentral.fragments import FragmentMap, Fragments
+from decentral.node.postponed import PostponedWork
 
 
 class JoinedCopy:
     """One vector, whose slices are the fragments. A single fragment keeps the whole vector alive."""
 
-    def __init__(self, x: FloatArray, fragments: FragmentMap, allocate: Allocator) -> None:
+    def __init__(
+        self, x: FloatArray, fragments: FragmentMap, allocate: Allocator, postponed: PostponedWork
+    ) -> None:
         self.fragments = fragments
         (self._vector,) = allocate([len(x)])
-        fragments.gather(x, out=self._vector)
-        self._vector.flags.writeable = False
+        postponed.fill(self._vector, partial(fragments.gather, x))
 
     def get_fragment(self, k: int) -> FloatArray:
         assert isinstance(self.fragments, Fragments), "only the map of a round has fragments"

@@ -17,6 +17,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Sequence
 from fractions import Fraction
 from functools import partial
@@ -25,6 +26,7 @@ from typing import TYPE_CHECKING, TypeVar
 from decentral import FloatArray, IntArray
 from decentral.errors import WireError
 from decentral.messages import Kind, Message
+from decentral.node import postponed
 from decentral.node.availability import Availability
 from decentral.node.communicator import Communicator
 from decentral.node.core import NodeCore
@@ -36,6 +38,7 @@ from decentral.node.local_steps import PLACEHOLDER_SAMPLES, LocalSteps
 from decentral.node.log import NodeLog
 from decentral.node.loop_guard import POLL_COST, LoopGuard
 from decentral.node.model_choice import ChoiceRules
+from decentral.node.postponed import is_placeholder
 from decentral.node.queues import Counters, InQueue, OutQueue
 from decentral.node.rejoin import Rejoiner
 from decentral.node.request_handler import RequestHandler
@@ -149,6 +152,7 @@ class NodeParts:
         self.shapes = layout.shapes or layout.torch_shapes or (("x", (d,)),)
         self.sends_any_time = sending.sends_any_time  # A checkpoint may change this rule.
         self._now = communicator.now_ns
+        self._training_s = 0.0  # The wall-clock duration of the latest training.
         communicator.set_tentative_lookahead(sending.sends_any_time)
         rules = ChoiceRules(
             after_training=schedule.evaluates_after_training,
@@ -164,6 +168,7 @@ class NodeParts:
             copies_messages=sending.copies_messages,
             separates_fragments=not synchronous and not sending.copies_messages,
             rules=rules,
+            postponed=communicator.postponed,
         )
         outqueue = OutQueue(
             communicator,
@@ -258,6 +263,7 @@ class NodeParts:
             on_take=self._note_taken,
             copies_messages=sending.copies_messages,
             on_read=self.loop_guard.count,
+            fill=self._fill_placeholder,
         )
         self.waiter = Waiter(
             core,
@@ -287,13 +293,23 @@ class NodeParts:
         self.rejoiner.wait_until_online(steps)
         self.clock.check_time_left(steps)
 
-    def train(self, steps: int, step_cost: int | Fraction) -> list[Message]:
-        """Train the model for ``steps`` local steps, and return the messages that arrive meanwhile."""
-        work = partial(self.steps.train, steps, start_ns=self._now())
-        _, arrived = self.clock.compute(work, steps * step_cost)
-        self.steps.count_trained(steps)
+    def train(self, steps: int, step_cost: int | Fraction, *, may_postpone: bool = False) -> list[Message]:
+        """Train the model for ``steps`` local steps, and return the messages that arrive meanwhile.
+
+        With ``may_postpone``, only their time may have passed on return (``decentral.node.postponed``).
+        """
+        work = partial(self._take_steps, steps, start_ns=self._now())
+        is_worthwhile = self.sending.announces_first and self._training_s >= postponed.MIN_TRAINING_S
+        _, arrived = self.clock.compute(work, steps * step_cost, may_postpone=may_postpone and is_worthwhile)
+        self.core.age += steps
+        self.core.communicator.postponed.then(partial(self.steps.count_trained, steps))
         self.timer.enqueue_until(self._now())
         return arrived
+
+    def _take_steps(self, steps: int, poll: Poll | None, *, start_ns: int) -> None:
+        start_s = time.perf_counter()
+        self.steps.train(steps, poll, start_ns=start_ns)
+        self._training_s = time.perf_counter() - start_s
 
     def _compute_online(self, work: Callable[[Poll | None], T], steps: int | Fraction) -> T:
         """Return the result of ``work``, which leaves the model unchanged and lasts ``steps`` local steps."""
@@ -331,13 +347,8 @@ class NodeParts:
                 self.rejoiner.accept_model(message)
             elif kind is _MERGE:
                 self.final_averager.accept_part(message)
-            elif message.map_hash != fragment_map.at(message.round).map_hash:
-                raise WireError(
-                    "map",
-                    f"node {message.sender} uses a different fragment map for round {message.round} than "
-                    f"node {self.core.id}; call node.fragments once, before the loop, with the same map on "
-                    "all nodes. To change the map later, pass a function that depends only on the round",
-                )
+            elif message.map_hash != fragment_map.at(message.round).map_hash and not is_placeholder(message):
+                raise self._create_map_error(message)
             elif kind is _REPLY:
                 self.evaluator.evaluate_before(self._now())
                 self.requests.accept_answer(message)
@@ -345,6 +356,21 @@ class NodeParts:
                 self.inqueue.put(message)
                 if counts_bytes:
                     self.round_log.received_bytes += self.core.communicator.payload_bytes(message)
+
+    def _fill_placeholder(self, placeholder: Message) -> Message:
+        """Return the early message for which ``placeholder`` stands, and check it as ``accept`` would."""
+        message = self.core.communicator.fetch_payload(placeholder)
+        if message.map_hash != self.model.fragment_map.at(message.round).map_hash:
+            raise self._create_map_error(message)
+        return message
+
+    def _create_map_error(self, message: Message) -> WireError:
+        return WireError(
+            "map",
+            f"node {message.sender} uses a different fragment map for round {message.round} than "
+            f"node {self.core.id}; call node.fragments once, before the loop, with the same map on "
+            "all nodes. To change the map later, pass a function that depends only on the round",
+        )
 
     def _note_taken(self, messages: Sequence[Message]) -> None:
         """Record that the algorithm has taken ``messages`` from its receive queue."""

@@ -17,6 +17,7 @@ import numpy as np
 from decentral.errors import RunFailed, WireError
 from decentral.messages import DTYPE_CODES, Message, Outgoing, QueueRule, Role, get_slot, payload_limit
 from decentral.node.communicator import Communicator
+from decentral.node.postponed import is_placeholder
 from decentral.state import Stateful
 
 Key: TypeAlias = tuple[int, int]
@@ -123,11 +124,12 @@ class OutQueue:
             at_ns: The time in nanoseconds at which the messages are enqueued. The default is the current
                 time. The time must not be later than the end of the node's next training or wait.
         """
-        outgoing = list(items)
+        postponed = self._communicator.postponed
+        outgoing = postponed.unguard(list(items))
         self.count(outgoing)
         if self._copies_messages:
             distinct = {id(message.values): message for _, message in outgoing}
-            copies = {key: message.copied(writable=False).values for key, message in distinct.items()}
+            copies = {key: postponed.copy_values(message) for key, message in distinct.items()}
             outgoing = [(j, m._replace(values=copies[id(m.values)], age=int(m.age))) for j, m in outgoing]
         if self._labels_roles:
             is_kept = role == Role.KEEP
@@ -204,10 +206,11 @@ class InQueue(Stateful):
             receivers and with checkpoints.
         on_read: A function that is called whenever ``held`` is read.
         reads_roles: Whether messages with ``Role.KEEP`` are stored under their round in any case.
+        fill: Returns the complete message for the placeholder of an early one.
     """
 
     NOT_SAVED: ClassVar[str] = (
-        "_traffic _keep_rounds _fetch _on_take _on_read _passed_over _copies_messages _reads_roles"
+        "_traffic _keep_rounds _fetch _on_take _on_read _passed_over _copies_messages _reads_roles _fill"
     )
 
     def __init__(
@@ -220,7 +223,9 @@ class InQueue(Stateful):
         copies_messages: bool = False,
         on_read: Callable[[], None] = lambda: None,
         reads_roles: bool = False,
+        fill: Callable[[Message], Message] = lambda message: message,
     ) -> None:
+        self._fill = fill
         self._reads_roles = reads_roles
         self._traffic = traffic
         self._copies_messages = copies_messages
@@ -309,8 +314,13 @@ class InQueue(Stateful):
             self._fetch(0)
         if drop_older:
             for older in [each for each in self._rounds if each < round_]:
-                self._traffic.discarded += len(self._rounds.pop(older))
-        return self._hand_out(sorted(self._rounds.pop(round_, ()), key=key_of))
+                self._traffic.discarded += len(self._remove_round(older))
+        return self._hand_out(sorted(self._remove_round(round_), key=key_of))
+
+    def _remove_round(self, round_: int) -> list[Message]:
+        """Remove and return the messages of ``round_``. Only a payload that is fetched can be freed."""
+        stored = self._rounds.pop(round_, ())
+        return [self._fill(message) if is_placeholder(message) else message for message in stored]
 
     def _hand_out(self, taken: list[Message]) -> list[Message]:
         """Count the messages that the algorithm takes, and return them or their copies."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from fractions import Fraction
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from decentral import INFINITE_NS
 from decentral.files.wait_fields import WaitCause
@@ -159,8 +159,13 @@ class RoundClock:
         duration_ns = max(1, self.next_steps_ns(steps))
         return duration_ns if self._pace is None else self._pace.duration_ns(self._now(), duration_ns)
 
-    def compute(self, work: Callable[[Poll | None], T], steps: int | Fraction) -> tuple[T, list[Message]]:
-        """Run ``work`` for the time of ``steps`` local steps. Return its result and the arrived messages."""
+    def compute(
+        self, work: Callable[[Poll | None], T], steps: int | Fraction, *, may_postpone: bool = False
+    ) -> tuple[T, list[Message]]:
+        """Run ``work`` for the time of ``steps`` local steps. Return its result and the arrived messages.
+
+        With ``may_postpone``, the result of ``work`` must be None, because the work may run later.
+        """
         duration_ns = self._predict_duration_ns(steps)
         self._steps_done += steps
         start_ns = self._now()
@@ -168,7 +173,11 @@ class RoundClock:
         end_ns = start_ns + self._communicator.known_duration_ns(duration_ns)
         self._evaluator.evaluate_before(end_ns)
         self._timer.enqueue_until(end_ns)
-        result, arrived = self._communicator.compute(work, duration_ns, patient=away_ns > 0)
+        if may_postpone and self._communicator.can_postpone(duration_ns):
+            self._communicator.postpone(work, duration_ns)
+            result, arrived = cast(T, None), list[Message]()
+        else:
+            result, arrived = self._communicator.compute(work, duration_ns, patient=away_ns > 0)
         self.train_ns += self._now() - start_ns - away_ns
         self.wait_ns += away_ns
         if away_ns:

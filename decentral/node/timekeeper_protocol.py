@@ -112,6 +112,8 @@ class AdvanceGrant(NamedTuple):
         delays: The delays of the messages in ``arrived``, or None if the network does not record them.
         in_vain: Whether the wait has ended because all nodes were waiting, and no message was under way.
         dropped: The sequence numbers of the node's messages that will never arrive, and need no payload.
+        early: The (index in ``arrived``, round, slot) of each message whose payload the node must not wait
+            for yet (see ``decentral.node.postponed``).
     """
 
     node: int
@@ -125,6 +127,7 @@ class AdvanceGrant(NamedTuple):
     delays: list[Delays] | None = None
     in_vain: bool = False
     dropped: tuple[int, ...] = ()
+    early: tuple[tuple[int, int, int], ...] = ()
 
 
 class TransferUpdate(NamedTuple):

@@ -173,7 +173,7 @@ class PayloadMemory:
     def stage_late(self, sender: int, destination: int, message: Message) -> bool:
         """Stage and send a message that ``stage`` has not handled, and return whether this succeeded.
 
-        The caller must then notify the receiver, which may already be waiting on its socket.
+        The caller must then wake the receiver, which may already be waiting for the message.
         """
         if message.kind not in STAGED_KINDS or message.sequence < 0 or not self._write_entry(sender, message):
             return False

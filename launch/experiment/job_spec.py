@@ -191,6 +191,17 @@ class WorldSpec:
     """The experiment's network and timeline, if a trial has replaced them."""
 
     @property
+    def announces_first(self) -> bool:
+        """Whether the nodes may announce their messages before they train (``decentral.node.postponed``).
+
+        A server, an adversary and a link meter read messages as soon as they are sent or arrive. A failed
+        node would leave announced messages without payloads, so the job could not continue without it.
+        """
+        reads_at_once = self.server is not None or bool(self.adversaries) or self.measures_links
+        survives_failures = self.run.on_node_failure == "continue"
+        return self.synchronous and self.run.clock == "virtual" and not (reads_at_once or survives_failures)
+
+    @property
     def has_asynchronous_server(self) -> bool:
         """Whether the job has a server with rounds of its own."""
         return self.server is not None and not self.synchronous
@@ -293,6 +304,7 @@ class Footprint(NamedTuple):
         rounds: the estimated number of rounds, or 0 if it is unknown.
         connections: the number of nodes to which a node has sent by the end.
         backlog: the messages that slow links or slow receivers keep in memory.
+        busy_fraction: the fraction of the nodes that can train at the same time, given enough cores.
     """
 
     optimizer_bytes: int = 0
@@ -314,6 +326,7 @@ class Footprint(NamedTuple):
     rounds: int = 0
     connections: float = 0.0
     backlog: Backlog = Backlog()
+    busy_fraction: float = 1.0
 
 
 @dataclass(frozen=True, eq=False)

@@ -6,7 +6,7 @@ The estimates are rough, and only their ratios matter. They never affect the res
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from math import hypot
+from math import ceil, hypot
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -55,9 +55,10 @@ def estimate_split_overhead(job: JobSpec) -> float:
 
 
 def count_usable_cores(job: JobSpec) -> int:
-    """Return the most cores that the training of ``job`` can use at once."""
-    models = 1 if job.world.centralized else job.arm.nodes
-    return models * job.threads
+    """Return how many cores the training of ``job`` can keep busy."""
+    if job.world.centralized:
+        return job.threads
+    return ceil(job.arm.nodes * job.footprint.busy_fraction) * job.threads
 
 
 def estimate_speed(job: JobSpec, host: Host, cores: int, facts: Mapping[str, Any]) -> float:
@@ -141,7 +142,7 @@ def _estimate_ends(
 
 
 def _estimate_time_alone(job: JobSpec) -> float:
-    """Estimate how long ``job`` takes if each of its nodes has a core or a GPU for itself."""
+    """Estimate how long ``job`` takes if it has as many cores or GPUs as it can use."""
     return estimate_work(job) / count_usable_cores(job) / (CORES_PER_GPU if may_use_gpu(job) else 1)
 
 

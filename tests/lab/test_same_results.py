@@ -12,7 +12,13 @@ from typing import Any
 
 import pytest
 
-from tests.lab.experiments import digits_experiment, finite_experiment, long_experiment, short_experiment
+from tests.lab.experiments import (
+    add_brake,
+    digits_experiment,
+    finite_experiment,
+    long_experiment,
+    short_experiment,
+)
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import START_TIMEOUT_S, Results, Run, inline_results, pause_node
@@ -47,6 +53,17 @@ def test_three_and_ten_hosts(
     lab: str, work: str, here: Callable[[str], Results], tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     check_all_hosts(request.getfixturevalue(lab), tmp_path, EXPERIMENTS[work], here(work))
+
+
+def test_postponed_trainings_on_three_hosts(
+    lab3: Lab, here: Callable[[str], Results], tmp_path: Path
+) -> None:
+    """The brake makes the trainings so long that the synchronous nodes announce their messages first."""
+    hosts = write_hosts(lab3, tmp_path / "hosts.toml")
+    experiment = add_brake(EXPERIMENTS["quadratic"], tmp_path / "never created")
+    with Run(tmp_path, experiment, "--hosts", hosts, *SPLIT) as run:
+        assert run.wait_for_exit(300) == 0, run.output
+        assert run.results == here("quadratic")
 
 
 @pytest.mark.exhaustive(reason="its smallest case needs about 15 s of CPU time")

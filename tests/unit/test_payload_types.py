@@ -23,6 +23,7 @@ from decentral.messages import (
     header_bytes,
 )
 from decentral.node.byzantine import Attack, TamperingCommunicator, noise, sign_flip
+from decentral.node.communicator import Communicator
 from decentral.node.queues import Counters, OutQueue
 from decentral.node.timekeeper_protocol import AdvanceRequest, Enqueue
 from decentral.seeding import Seeds
@@ -103,7 +104,7 @@ def test_only_float32_values_count_as_16_bit_parameters(dtype: str, nbytes: int)
     ],
 )
 def test_invalid_payload_is_rejected_with_the_cause(values: Any, cause: str) -> None:
-    queue = OutQueue(cast(Any, None), Counters(), node=0, n=2, d=16)
+    queue = OutQueue(Communicator(node=0, client=cast(Any, None), eager=False), Counters(), node=0, n=2, d=16)
     with pytest.raises(RunFailed, match=cause):
         queue.put([(1, message(copy_payload(values)))])
 

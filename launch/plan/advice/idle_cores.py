@@ -9,6 +9,7 @@ from statistics import fmean
 
 from decentral.errors import format_problem, merge_arm_problems
 from decentral.launch.experiment.job_spec import JobSpec
+from decentral.launch.placement.balance import count_usable_cores
 from decentral.launch.plan.compose import SharedCache, count_local_steps
 from decentral.launch.plan.estimates.durations import estimate_rounds
 from decentral.notes import Note
@@ -44,7 +45,7 @@ def suggest_threads(jobs: Sequence[JobSpec], host_cores: Sequence[int | None], *
     cores = [count or ASSUMED_CORES for count in host_cores]
     notes: dict[str, list[str]] = {f'arm "{name}"': [] for name in job_counts}
     for name, job in arms.items():
-        busy_cores = 1 if inline or job.world.centralized else job.arm.nodes
+        busy_cores = 1 if inline else count_usable_cores(job)
         if job.arm.train.threads > 1 or work_s[name] / busy_cores < LONG_JOB_S:
             continue
         available = sum(cores) * work_s[name] / total_s / busy_cores

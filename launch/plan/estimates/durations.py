@@ -45,6 +45,38 @@ def estimate_round_s(job: JobSpec) -> float:
     return round_s
 
 
+def estimate_busy_fraction(job: JobSpec, messages: float, models: float) -> float:
+    """Estimate the fraction of the nodes that can train at the same wall-clock time.
+
+    A synchronous node that trains before it announces its messages holds up all nodes that are more than one
+    training later in emulated time. Its rounds are as far from theirs as their speeds differ.
+
+    Args:
+        job: the job.
+        messages: the number of messages per node and round.
+        models: their total size, in models.
+    """
+    world = job.world
+    if not _trains_in_turn(job) or job.depends_on_machine_speed or not messages:
+        return 1.0
+    training_s = np.array([*map(world.compute.nominal_duration_ns, range(job.arm.nodes))]) / NS_PER_S
+    sending_s = send_times_s(job, messages, models * world.outline.model_bytes / messages, 0.0)
+    spread_s = np.ptp(training_s + sending_s)
+    return float(training_s.min() / (training_s.min() + spread_s))
+
+
+def _trains_in_turn(job: JobSpec) -> bool:
+    """Return whether some nodes of ``job`` wait for their neighbors, and train before they announce."""
+    world = job.world
+    if not world.synchronous or world.server is not None:
+        return False
+    if not world.announces_first:
+        return True
+    if world.timeline is None:
+        return False
+    return any(world.timeline.compute_schedule(node) is not None for node in range(job.arm.nodes))
+
+
 def _estimate_server_wait_s(job: JobSpec, traffic: RoundTraffic) -> float:
     """Estimate the seconds that a server adds to a synchronous round, because all nodes share its link."""
     server = job.world.server

@@ -38,7 +38,7 @@ from decentral.launch.plan.checks.data_checks import observe_trial
 from decentral.launch.plan.compose import SharedCache
 from decentral.launch.plan.engine_choice import Engines
 from decentral.launch.plan.estimates.backlog import estimate_backlog
-from decentral.launch.plan.estimates.durations import estimate_rounds
+from decentral.launch.plan.estimates.durations import estimate_busy_fraction, estimate_rounds
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.trainers.local import load_task
 from decentral.notes import Note
@@ -78,6 +78,7 @@ def measure_footprints(jobs: Sequence[JobSpec], engines: Engines) -> list[JobSpe
             rounds=rounds,
             connections=_count_connections(peers, sending.messages * (rounds or 1)),
             backlog=estimate_backlog(job, sending, peers),
+            busy_fraction=estimate_busy_fraction(job, sending.messages, sending.models),
         )
     return [replace(job, footprint=footprints[job.arm.name]) for job in jobs]
 

@@ -12,8 +12,10 @@ from typer.testing import CliRunner
 from decentral import system
 from decentral.launch.cli import app
 from decentral.launch.experiment.job_spec import Footprint, JobSpec
+from decentral.launch.placement.balance import count_usable_cores
 from decentral.launch.plan.advice.idle_cores import suggest_threads
 from decentral.launch.plan.compose import compose_job
+from decentral.launch.plan.estimates.memory_plan import measure_footprints
 from tests.support.harness import make_algorithm_arm
 
 LARGE = (("weight", (1024, 1024, 3, 3)),)
@@ -80,3 +82,30 @@ def test_validate_shows_the_note(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     )
     result = CliRunner().invoke(app, ["validate", str(path)])
     assert "train.threads = 1: a job trains for a long time on only 1 core" in result.output
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "on_failure", "stragglers", "cores"),
+    [
+        ("epidemic", "stop", 4, 8),
+        ("epidemic", "continue", 4, 2),
+        ("epidemic", "continue", 0, 8),
+        ("divshare", "continue", 4, 8),
+    ],
+)
+def test_stragglers_leave_cores_idle_only_if_nodes_train_before_they_announce(
+    algorithm, on_failure, stragglers, cores
+):
+    """A fast node needs 1 s to train and 1 s to send. A straggler sends for 5 s."""
+    links = {"fast_mbps": 3 * 64 * 8 / 1e6, "stragglers": stragglers, "straggler_factor": 5.0, "sd_mbps": 0.0}
+    network = {"name": "star", "settings": links}
+    arm = make_algorithm_arm(algorithm, network=network, run={"on_node_failure": on_failure})
+    (job,) = measure_footprints([compose_job(arm, 1)], {})
+    assert count_usable_cores(job) == cores
+
+
+def test_the_note_counts_only_the_nodes_that_train_at_the_same_time():
+    job = make_job()
+    job = replace(job, footprint=job.footprint._replace(busy_fraction=0.25))
+    (note,) = suggest_threads([job], [8], inline=False)
+    assert "only 2 cores; to use idle cores, set it to about 4," in note.text
