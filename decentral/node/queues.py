@@ -163,13 +163,20 @@ class OutQueue:
         request to another node or the answer to one, must call this method itself.
 
         Raises:
-            RunFailed: a message's receiver is not one of the other nodes, or its payload cannot be sent.
+            RunFailed: a message's receiver is not one of the other nodes, its sender is not this node,
+                or its payload cannot be sent.
         """
         for destination, message in outgoing:
             if not 0 <= destination < self._n or destination == self._node:
                 raise RunFailed(
                     f"node {self._node} sends to node {destination}, but the receiver must be another node "
                     f"from 0 to {self._n - 1}; choose the receiver from node.peers"
+                )
+            if message.sender != self._node:
+                raise RunFailed(
+                    f"Node {self._node} forwards a message of node {message.sender}, so it is unclear which "
+                    "of them is the sender. Send node.model_message(t, message.values), which comes from "
+                    "this node. If the receiver needs the origin, send it in a control message."
                 )
             values = message.values
             if type(values) is not np.ndarray:

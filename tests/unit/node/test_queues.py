@@ -156,3 +156,10 @@ def test_invalid_destination_is_refused(destination: int) -> None:
     queue = OutQueue(Communicator(node=2, client=InlineEmulation, eager=False), Counters(), node=2, n=8)  # type: ignore[arg-type]
     with pytest.raises(RunFailed, match=f"node 2 sends to node {destination}, .* from 0 to 7"):
         queue.extend([(destination, message())])
+
+
+def test_a_forwarded_message_is_refused():
+    queue = OutQueue(Communicator(node=2, client=None, eager=False), Counters(), node=2, n=8)
+    received = Message(5, 0, 0, np.zeros(4, np.float32), bytes(8))
+    with pytest.raises(RunFailed, match=r"Node 2 forwards a message of node 5.*node\.model_message"):
+        queue.put([(1, received)])
