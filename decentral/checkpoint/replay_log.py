@@ -197,20 +197,22 @@ class ReplayLog:
         self.obstacle = self._find_obstacle() if is_needed else None
         self._state = None  # Free the old copy first.
         if is_needed and self.obstacle is None:
-            self._copy_state()
+            self._state = self._copy_state()
         self._is_recording = self._state is not None
         self._sent, self._sent_count = [], 0
         self._inputs, self._read_count = [], 0
         self._pushed = set()
         self._report_ready()
 
-    def _copy_state(self) -> None:
+    def _copy_state(self) -> dict[str, Any] | None:
+        """Return a copy of the node's state, or set ``obstacle`` and return None."""
         try:
-            self._state = self._collect_states()
+            return {name: owner.state() for name, owner in self._objects.items()}
         except Exception as error:  # The user's learner or optimizer may raise anything.
             if not self.is_automatic or isinstance(error, Interrupted):
                 raise
             self.obstacle = f"the state of a node cannot be read ({error})"
+            return None
 
     def finish_rounds(self) -> None:
         """Stop recording the node's messages, because the node has finished its last round.
@@ -264,12 +266,15 @@ class ReplayLog:
         """
         if self._saved is not None:  # The replay has not started yet.
             return dict(self._saved)
+        node_state = self._state
         if self._rounds_finished:
             self.obstacle = self._find_obstacle()
+            if self.obstacle is None:
+                node_state = self._copy_state()
         if self.obstacle is not None:
             raise CheckpointError(self.obstacle)
         return {
-            "state": self._collect_states() if self._rounds_finished else self._state,
+            "state": node_state,
             "lingers": self._rounds_finished,
             "words": self._sent,
             "heard": self._inputs[self._read_count :] if self._rounds_finished else self._inputs,
@@ -405,9 +410,6 @@ class ReplayLog:
         if not self._rounds_finished:
             self._inputs.append((self._sent_count, incoming))
             self._read_count += 1
-
-    def _collect_states(self) -> dict[str, Any]:
-        return {name: owner.state() for name, owner in self._objects.items()}
 
     @property
     def _replaying(self) -> bool:
