@@ -29,7 +29,7 @@ CHECKOUT = Path(decentral.__file__).parents[1]
 DATA = Path(__file__).resolve().parent / "study"
 RUNS = CHECKOUT / "results/runs/study"
 RESULTS = re.compile(
-    r"seed|rounds|time_s|node_avg|avg_model|bytes_per_node|below_target_s|time_to_target"
+    r"seed|rounds|time_s|node_avg|avg_model|consensus|bytes_per_node|below_target_s|time_to_target"
     r"|backdoor|membership|membership_sure|linked|recorded\..*"
 )
 """The columns of summary.csv that are stored, if a run has them."""
