@@ -129,12 +129,17 @@ def read_manifest(run: Path) -> ManifestRecord:
     return cast(ManifestRecord, read_json(run / "manifest.json"))
 
 
+def list_sessions(manifest: ManifestRecord) -> list[SessionEntry]:
+    """Return the records of a run's start and of each time that it was resumed."""
+    return [manifest, *manifest.get("resumed", ())]
+
+
 def list_jobs_with_hosts(manifest: ManifestRecord) -> list[JobEntry]:
     """Return the jobs of ``manifest``, with every host that may have computed a part of a job in ``ran_on``.
 
     Earlier releases lack that key, and a killed launcher has not updated it for the jobs that were running.
     """
-    sessions: list[SessionEntry] = [manifest, *manifest.get("resumed", ())]
+    sessions = list_sessions(manifest)
     hosts = [
         [{"host": each["host"], "cpu": each["cpu"]} for each in session.get("hosts", ())]
         for session in sessions

@@ -15,6 +15,7 @@ from decentral import __version__
 from decentral.installed import docs_page_path
 from decentral.launch.cli import (
     convert_command,
+    export_command,
     monitor_commands,
     new_command,
     plan_commands,
@@ -41,6 +42,7 @@ _COMMANDS: dict[str, Callable[..., None]] = {
     "run": run_commands.run,
     "resume": run_commands.resume,
     "repeat": repeat_command.repeat,
+    "export": export_command.export,
     "validate": plan_commands.validate,
     "doctor": plan_commands.doctor,
     "list": tool_commands.list_,

@@ -9,11 +9,12 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from functools import partial
 from pathlib import Path
 
 from decentral.files.atomic_write import make_synced_folder, make_write_error, sync_path
-from decentral.files.run_records import ManifestRecord, read_manifest
+from decentral.files.run_records import ManifestRecord, get_code_history, read_manifest
 
 ARGUMENTS_FILE = "files/arguments.json"
 
@@ -61,6 +62,23 @@ def read_arguments(run: Path, warn: Callable[[str], None]) -> list[str]:
     except (OSError, ValueError, TypeError):
         warn(f"{path} cannot be read, so your modules do not get the command-line arguments of the run")
         return []
+
+
+def has_private_arguments(manifest: ManifestRecord) -> bool:
+    """Return whether the user's modules have seen arguments other than those of decentral's command."""
+    if "arguments_in" in manifest:
+        return manifest["arguments_in"] == ARGUMENTS_FILE
+    return _get_old_arguments(manifest) not in ([], manifest.get("command", [])[1:])
+
+
+def remove_arguments(manifest: ManifestRecord) -> ManifestRecord:
+    """Return ``manifest`` for a copy of its run folder that has no arguments of a script."""
+    result = deepcopy(manifest)
+    if result.get("arguments_in") == ARGUMENTS_FILE:
+        del result["arguments_in"]
+    for code in (result.get("code") or {}, *get_code_history(result)["earlier"]):
+        code.pop("arguments", None)  # Version 0.6.0 stored them here.
+    return result
 
 
 def _get_old_arguments(manifest: ManifestRecord) -> list[str]:

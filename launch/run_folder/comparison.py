@@ -23,7 +23,7 @@ from decentral.files.run_records import (
 
 _WALL_CLOCK_FIELDS = {"wall_s", "cpu_s", "total_meta"}
 """The log fields that differ between two runs with the same results (docs/guides/repeat.md)."""
-_PROCESS_FIELDS = {"start_unix_s", "run", "host", "pid", "core", "arm"}
+PROCESS_FIELDS = {"start_unix_s", "run", "host", "pid", "core", "arm"}
 """The fields of a log's header that describe the execution. A reused job may have another arm's name."""
 _EVALUATION_ORDER = ("final", "time_s", "round", "node", "owner")
 _LISTED_FIELDS = 5
@@ -77,6 +77,12 @@ def compare_runs(original: Path, repetition: Path, *, same_version: bool) -> lis
         else:
             results.append(JobComparison(name, "different", details))
     return results
+
+
+def list_irreproducible_causes(run: Path) -> list[str]:
+    """Return the reasons why no repetition is expected to reproduce some jobs of the run folder ``run``."""
+    causes = [job.irreproducible_cause for job in _read_jobs(run).values()]
+    return list(dict.fromkeys(filter(None, causes)))
 
 
 @dataclass(frozen=True)
@@ -215,7 +221,7 @@ def _read_events(log: Path) -> dict[str, list[Event]]:
 
 def _is_reproducible(kind: str, field: str) -> bool:
     """Return whether a repetition must reproduce ``field`` in an event of this ``kind``."""
-    if kind == "header" and field in _PROCESS_FIELDS:
+    if kind == "header" and field in PROCESS_FIELDS:
         return False
     # Refused traffic depends on the real network. For example, an outage can interrupt a handshake.
     return field not in _WALL_CLOCK_FIELDS and not field.startswith("refused_")

@@ -150,7 +150,7 @@ _MAX_NAME_BYTES = 200
 """The maximum length of a run's name in bytes. File systems allow 255, and the timestamp needs some."""
 
 
-def _sanitize_name(name: str) -> str:
+def sanitize_name(name: str) -> str:
     """Return ``name`` shortened and with special characters replaced, for use as a folder name."""
     plain = re.sub(r"[^\w.-]+", "-", name).strip("-.") or "run"
     while len(plain.encode()) > _MAX_NAME_BYTES:
@@ -166,7 +166,7 @@ def create_run_folder(out: Path, name: str) -> RunFolder:
     Raises:
         PreflightError: ``out`` cannot be created or written.
     """
-    path = first = out / f"{_sanitize_name(name)}-{datetime.now(UTC):%Y%m%d-%H%M%S}"
+    path = first = out / f"{sanitize_name(name)}-{datetime.now(UTC):%Y%m%d-%H%M%S}"
     try:
         make_synced_folder(out)
         for number in count(2):
@@ -198,7 +198,7 @@ def resolve_run_folder(run: Path, out: Path) -> Path:
         return run
     if (out / run).is_dir():
         return out / run
-    stamped = re.compile(rf"{re.escape(_sanitize_name(run.name))}-(\d{{8}})-(\d{{6}})(?:-(\d+))?")
+    stamped = re.compile(rf"{re.escape(sanitize_name(run.name))}-(\d{{8}})-(\d{{6}})(?:-(\d+))?")
     candidates = [(match, path) for path in out.glob("*/") if (match := stamped.fullmatch(path.name))]
     candidates.sort(key=lambda each: [int(number or 0) for number in each[0].groups()])
     return candidates[-1][1] if candidates else run

@@ -14,6 +14,7 @@ from decentral.files.run_records import (
     SessionEntry,
     flatten_settings,
     list_jobs_with_hosts,
+    list_sessions,
     read_resolved,
 )
 
@@ -26,7 +27,7 @@ class CpuDifference(str):
 
 def is_same_version(original: ManifestRecord, repetition: ManifestRecord) -> bool:
     """Return whether the same commit of decentral is known to have started and resumed two runs."""
-    sessions = _list_sessions(original) + _list_sessions(repetition)
+    sessions = list_sessions(original) + list_sessions(repetition)
     commits = {(session.get("git") or {}).get("commit") for session in sessions}
     return len(commits) == 1 and None not in commits
 
@@ -39,7 +40,7 @@ def list_setup_differences(original: ManifestRecord, repetition: ManifestRecord)
             text = f"{name}: {' and '.join(sorted(values))} before, {' and '.join(sorted(new[name]))} now"
             yield CpuDifference(text) if name == _CPU else text
     for side, manifest in (("original", original), ("repetition", repetition)):
-        if any((session.get("git") or {}).get("dirty") for session in _list_sessions(manifest)):
+        if any((session.get("git") or {}).get("dirty") for session in list_sessions(manifest)):
             yield f"decentral had uncommitted changes in the {side}"
         warnings = [text for session in manifest.get("resumed", ()) for text in _list_module_changes(session)]
         for warning in dict.fromkeys(warnings):
@@ -106,11 +107,6 @@ def _list_module_changes(session: SessionEntry) -> list[str]:
     return session.get("module_changes", old_style)
 
 
-def _list_sessions(manifest: ManifestRecord) -> list[SessionEntry]:
-    """Return the records of a run's start and of each time that it was resumed."""
-    return [manifest, *manifest.get("resumed", ())]
-
-
 def _collect_facts(manifest: ManifestRecord) -> dict[str, set[str]]:
     """Return what a manifest says about the set-up. A fact has several values if hosts or sessions differ."""
     facts: dict[str, set[str]] = {}
@@ -120,7 +116,7 @@ def _collect_facts(manifest: ManifestRecord) -> dict[str, set[str]]:
             facts.setdefault(name, set()).add(str(value))
 
     code = manifest.get("code") or {}
-    for session in _list_sessions(manifest):
+    for session in list_sessions(manifest):
         add("commit of decentral", (session.get("git") or {}).get("commit", "unknown")[:10])
         for source in (session, *session.get("hosts", ()), {"versions": code.get("packages")}):
             add(_CPU, source.get("cpu"))
