@@ -43,9 +43,10 @@ def write_anonymous_copy(stage: Stage, aliases: Aliases, run: Path) -> None:
         _copy_job(stage, job, entry, aliases, target.path)
     checksums = manifest.get("settings") or {}
     for name, checksum in checksums.items():
-        # An edited file keeps its wrong checksum, so that a repetition still warns about the edit.
         if (target.path / name).is_file() and _hash_file(stage.folder / name) == checksum:
             checksums[name] = _hash_file(target.path / name)
+        else:
+            checksums[name] = "edited"  # A repetition still warns about the edit.
     target.write_json(MANIFEST, manifest)
 
 

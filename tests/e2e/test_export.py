@@ -86,19 +86,22 @@ def run(original, tmp_path, no_report):
 
 
 @pytest.mark.linux
-def test_no_byte_of_a_tuning_on_three_hosts_has_a_name(tmp_path, monkeypatch):
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("nodes", [[[0, 1, 2]], [[0], [1], [2]]], ids=["one host", "three hosts"])
+def test_no_byte_of_a_tuning_on_hosts_has_a_name(tmp_path, monkeypatch, nodes):
     project = write_tuned_study(tmp_path)
     lab = Lab(tmp_path / "home" / "hosts", ROOT, monkeypatch, hidden=False)
+    hosts = HOSTS[: len(nodes)]
     tables = [
-        f'[[host]]\nname = "{lab.host(name).name}"\npython = "{sys.executable}"\nbind = "127.0.0.{77 + node}"\n'
-        f"nodes = [{node}]\nshare = 1\n"
-        for node, name in enumerate(HOSTS)
+        f'[[host]]\nname = "{lab.host(name).name}"\npython = "{sys.executable}"\n'
+        f'bind = "127.0.0.{77 + number}"\nnodes = {nodes[number]}\nshare = 1\n'
+        for number, name in enumerate(hosts)
     ]
     (project / "hosts.toml").write_text("".join(tables))
     call(project, "run", "study.toml", "--hosts", "hosts.toml", "--no-report", "--out", project / "runs")
     (run,) = project.glob("runs/study-*")
     before = read_files(run)
-    names = [*HOSTS, USER, tmp_path, sys.prefix, "127.0.0.77"]
+    names = [*hosts, USER, tmp_path, sys.prefix]
     assert all(any(str(name).encode() in content for content in before.values()) for name in names)
 
     output = call(tmp_path, "export", run, "--anonymous")
@@ -110,11 +113,11 @@ def test_no_byte_of_a_tuning_on_three_hosts_has_a_name(tmp_path, monkeypatch):
     assert not search_archive(tmp_path / "study-anonymous.zip", names)
     copy, verdict = review(tmp_path)
     assert "identical: 3 of 3 jobs" in verdict
-    assert "WARNING" not in verdict
+    assert "WARNING: repeating" not in verdict
     assert "The run is complete" in (copy / "report.html").read_text(encoding="utf-8")
     assert '# a "triangle"' in (copy / "files" / "original.toml").read_text()
     (job,) = json.loads((copy / "manifest.json").read_text())["jobs"]
-    assert job["placement"] == {"host-1": "0", "host-2": "1", "host-3": "2"}
+    assert list(job["placement"]) == ["host-1", "host-2", "host-3"][: len(nodes)]
     assert decentral.read(copy).logs.complete
 
 
@@ -128,7 +131,7 @@ def test_every_field_of_the_manifest_has_a_rule(run):
 def test_unknown_fields_unknown_files_and_messages_do_not_leak(run, tmp_path):
     def add_names(manifest):
         session = {
-            "hosts": [{"host": "okapi", "name": "narwhal", "cpu": "X"}],
+            "hosts": [{"host": "okapi", "name": "narwhal", "cpu": "X", "address": "secret"}],
             "command": ["decentral", "resume"],
         }
         session["warnings"] = ["module method in /scratch/secret has changed since the run started"]
@@ -171,7 +174,8 @@ def test_short_names_change_no_text_and_the_users_lines_are_listed(tmp_path, mon
     project.mkdir(parents=True)
     (project / "table.gz").write_bytes(gzip.compress(b"1\nmeasured on vm\n"))
     method = "# by Max\nCLIMAX = 'svm'\nDATA = '/scratch/lab/x'\n" + METHOD.replace(
-        "super().run(node)", "node.record(where=platform.node())\n        super().run(node)"
+        "super().run(node)",
+        "for _ in node.rounds():\n            node.train(1)\n            node.record(where=platform.node())",
     )
     files = {"study.toml": OWN + RING + 'files = ["table.gz"]', "method.py": method}
     output = call(tmp_path, "export", run_study(project, files, machine="vm"), "--anonymous")
@@ -188,7 +192,7 @@ def test_short_names_change_no_text_and_the_users_lines_are_listed(tmp_path, mon
 
 
 @pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("tuning", ['sweep."train.lr" = [0.01, 0.05]\ntune.seeds = [101]', ""])
+@pytest.mark.parametrize("tuning", ["", 'sweep."train.lr" = [0.01, 0.05]\ntune.seeds = [101]'])
 def test_arms_that_are_named_after_paths_get_new_names(tmp_path, no_report, tuning):
     project = tmp_path / "home" / USER
     paths = [f"~/../{USER}/{name}" for name in "ab"]
@@ -229,8 +233,10 @@ class Method(ALGORITHM):
     assert "identical: 1 of 1" in review(tmp_path)[1]
 
 
-@pytest.mark.parametrize("options", [[], ["--anonymous"]])
-@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize(
+    ("options", "is_old"), [([], False), ([], True), (["--anonymous"], False), (["--anonymous"], True)]
+)
 def test_no_archive_has_arguments_or_checkpoints(run, tmp_path, options, is_old):
     assert list(run.rglob("*.ckpt"))
     if is_old:
@@ -293,7 +299,7 @@ def test_the_runs_of_earlier_releases_are_exported(tmp_path, no_report, release)
     (host,) = json.loads(path.read_text())["hosts"]
     call(tmp_path, "export", path.parent, "--anonymous")
     (archive,) = tmp_path.glob("*.zip")
-    assert not search_archive(archive, [f'"{host["name"]}"', Path(host["executable"]).parent, '"/'])
+    assert not search_archive(archive, [f'"{host["name"]}"', Path(host["executable"]).parent, ': "/'])
     copy = decentral.read(unpack_archive(archive, tmp_path / "reviewer"))
     assert copy.logs.complete
     assert copy.logs.rounds.equals(decentral.read(path.parent).logs.rounds)

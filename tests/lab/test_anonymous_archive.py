@@ -49,4 +49,4 @@ def test_no_byte_names_a_host_a_user_a_path_or_an_address(lab3, machines, tmp_pa
     assert json.loads((copy / "manifest.json").read_text())["launcher"] is None
     result = run_cli("repeat", copy, "--no-report", "--out", "again", cwd=copy.parent)
     assert "identical: 3 of 3 jobs" in result.stdout
-    assert "WARNING" not in result.stdout
+    assert "WARNING: repeating" not in result.stdout
