@@ -20,6 +20,7 @@ from decentral.launch.export.aliases import Aliases
 from decentral.launch.export.anonymous_manifest import ManifestRules
 from decentral.launch.export.contents import read_stages
 from decentral.launch.export.names import Names
+from tests.lab.hosts_file import write_hosts
 from tests.support.archives import HOSTS, METHOD, USER, search_archive, unpack_archive, write_tuned_study
 from tests.support.folder_hosts import Lab
 from tests.support.paths import ROOT
@@ -85,31 +86,51 @@ def run(original, tmp_path, no_report):
     return shutil.copytree(original, tmp_path / "home" / "copy")
 
 
-@pytest.mark.linux
-@pytest.mark.exhaustive_repeats
-@pytest.mark.parametrize("nodes", [[[0, 1, 2]], [[0], [1], [2]]], ids=["one host", "three hosts"])
-def test_no_byte_of_a_tuning_on_hosts_has_a_name(tmp_path, monkeypatch, nodes):
-    project = write_tuned_study(tmp_path)
+@pytest.fixture
+def one_folder_host(tmp_path, monkeypatch):
+    """Write hosts.toml, and return the names that a run on its hosts records."""
     lab = Lab(tmp_path / "home" / "hosts", ROOT, monkeypatch, hidden=False)
-    hosts = HOSTS[: len(nodes)]
-    tables = [
-        f'[[host]]\nname = "{lab.host(name).name}"\npython = "{sys.executable}"\n'
-        f'bind = "127.0.0.{77 + number}"\nnodes = {nodes[number]}\nshare = 1\n'
-        for number, name in enumerate(hosts)
-    ]
-    (project / "hosts.toml").write_text("".join(tables))
-    call(project, "run", "study.toml", "--hosts", "hosts.toml", "--no-report", "--out", project / "runs")
+    host = lab.host(HOSTS[0])
+    (tmp_path / "hosts.toml").write_text(f'[[host]]\nname = "{host.name}"\npython = "{sys.executable}"\n')
+    return [host.name, f'"{platform.node()}"']
+
+
+@pytest.fixture
+def three_emulated_hosts(tmp_path, lab3):
+    """Do the same for a job that is spread over machines with their own names and addresses."""
+    keys = {number: {"name": name, "nodes": [number - 1]} for number, name in enumerate(HOSTS, 1)}
+    write_hosts(lab3, tmp_path / "hosts.toml", extra=keys, folder=f"/home/{USER}/cache")
+    for number in keys:
+        lab3.exec(number, "hostname", f"capybara{number}.tapir.example")
+    yield [*HOSTS, "capybara", "tapir", *map(lab3.network.address, keys)]
+    for number in keys:
+        lab3.exec(number, "hostname", f"h{number}")
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("hosts", "aliases"),
+    [
+        ("one_folder_host", ["host-1"]),
+        pytest.param(
+            "three_emulated_hosts",
+            ["host-1", "host-2", "host-3"],
+            marks=[pytest.mark.lab, pytest.mark.exhaustive],
+        ),
+    ],
+)
+def test_no_byte_of_a_tuning_on_hosts_has_a_name(tmp_path, request, hosts, aliases):
+    project = write_tuned_study(tmp_path)
+    names = [*request.getfixturevalue(hosts), USER, tmp_path, sys.prefix]
+    call(project, "run", "study.toml", "--hosts", tmp_path / "hosts.toml", "--no-report", "--out", "runs")
     (run,) = project.glob("runs/study-*")
     before = read_files(run)
-    names = [*hosts, USER, tmp_path, sys.prefix]
     assert all(any(str(name).encode() in content for content in before.values()) for name in names)
 
     output = call(tmp_path, "export", run, "--anonymous")
-    assert len(output.splitlines()) == 2, (
-        "a new file of run folders needs a rule in launch/export/contents.py"
-    )
+    assert len(output.splitlines()) == 2, "a new file or field needs a rule in launch/export/"
     assert read_files(run) == before
-    names += [ROOT, tmp_path.name, "/home/", "127.0.0.", f'"{platform.node()}"', ".ckpt", "/logs/"]
+    names += [ROOT, tmp_path.name, "/home/", "/tmp/", ".ckpt", "/logs/"]
     assert not search_archive(tmp_path / "study-anonymous.zip", names)
     copy, verdict = review(tmp_path)
     assert "identical: 3 of 3 jobs" in verdict
@@ -117,7 +138,7 @@ def test_no_byte_of_a_tuning_on_hosts_has_a_name(tmp_path, monkeypatch, nodes):
     assert "The run is complete" in (copy / "report.html").read_text(encoding="utf-8")
     assert '# a "triangle"' in (copy / "files" / "original.toml").read_text()
     (job,) = json.loads((copy / "manifest.json").read_text())["jobs"]
-    assert list(job["placement"]) == ["host-1", "host-2", "host-3"][: len(nodes)]
+    assert list(job["placement"]) == aliases
     assert decentral.read(copy).logs.complete
 
 
