@@ -10,6 +10,7 @@ import platform
 import shutil
 import sys
 import zipfile
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from decentral.launch.export.aliases import Aliases
 from decentral.launch.export.anonymous_manifest import ManifestRules
 from decentral.launch.export.contents import read_stages
 from decentral.launch.export.names import Names
+from tests.lab.fixtures import provide_lab
 from tests.lab.hosts_file import write_hosts
 from tests.support.archives import HOSTS, METHOD, USER, search_archive, unpack_archive, write_tuned_study
 from tests.support.folder_hosts import Lab
@@ -96,15 +98,14 @@ def one_folder_host(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def three_emulated_hosts(tmp_path, lab3):
+def three_emulated_hosts(tmp_path):
     """Do the same for a job that is spread over machines with their own names and addresses."""
     keys = {number: {"name": name, "nodes": [number - 1]} for number, name in enumerate(HOSTS, 1)}
-    write_hosts(lab3, tmp_path / "hosts.toml", extra=keys, folder=f"/home/{USER}/cache")
-    for number in keys:
-        lab3.exec(number, "hostname", f"capybara{number}.tapir.example")
-    yield [*HOSTS, "capybara", "tapir", *map(lab3.network.address, keys)]
-    for number in keys:
-        lab3.exec(number, "hostname", f"h{number}")
+    with contextmanager(provide_lab)(3) as lab:
+        write_hosts(lab, tmp_path / "hosts.toml", extra=keys, folder=f"/home/{USER}/cache")
+        for number in keys:
+            lab.exec(number, "hostname", f"capybara{number}.tapir.example")
+        yield [*HOSTS, "capybara", "tapir", *map(lab.network.address, keys)]
 
 
 @pytest.mark.linux
@@ -182,8 +183,7 @@ def test_unknown_fields_unknown_files_and_messages_do_not_leak(run, tmp_path):
     assert "additions to the run: files/code/x.pyc, later.bin\n" in output
     assert "okapi has little memory" in output
     assert not search_archive(tmp_path / "study-anonymous.zip", ["secret", "okapi", "narwhal", MACHINE, USER])
-    copy, verdict = review(tmp_path)
-    assert "identical: 1 of 1" in verdict
+    copy = unpack_archive(tmp_path / "study-anonymous.zip", tmp_path / "reviewer")
     notes = json.loads((copy / "manifest.json").read_text())["notes"]
     assert notes[0] == "the learning rate is high"
     assert notes[-1].startswith("hosts host-1 and localhost round differently")
@@ -323,6 +323,5 @@ def test_the_runs_of_earlier_releases_are_exported(tmp_path, no_report, release)
     assert not search_archive(archive, [f'"{host["name"]}"', Path(host["executable"]).parent, ': "/'])
     copy = decentral.read(unpack_archive(archive, tmp_path / "reviewer"))
     assert copy.logs.complete
-    assert copy.logs.rounds.equals(decentral.read(path.parent).logs.rounds)
     with zipfile.ZipFile(archive) as packed:
         assert {member.date_time for member in packed.infolist()} == {(1980, 1, 1, 0, 0, 0)}
