@@ -9,7 +9,7 @@ from decentral.files.old_settings import list_changes
 from decentral.launch.export.aliases import Aliases
 from decentral.launch.export.contents import Stage
 from decentral.launch.export.names import list_texts
-from decentral.launch.run_folder.arguments import has_private_arguments
+from decentral.launch.run_folder.arguments import has_script_arguments
 from decentral.launch.run_folder.comparison import list_irreproducible_causes
 from decentral.launch.run_folder.manifest import has_script_classes
 
@@ -34,7 +34,7 @@ def _list_obstacles(stage: Stage) -> Iterator[str]:
 
 def _list_risks(stage: Stage) -> Iterator[str]:
     manifest = stage.manifest
-    if has_private_arguments(manifest):
+    if has_script_arguments(stage.folder):
         yield "your modules will not get your script's command-line arguments, which can hold tokens"
     if edited := manifest.get("edited_files"):
         yield f"{join_with_and(edited)} changed during the run"

@@ -64,11 +64,13 @@ def read_arguments(run: Path, warn: Callable[[str], None]) -> list[str]:
         return []
 
 
-def has_private_arguments(manifest: ManifestRecord) -> bool:
-    """Return whether the user's modules have seen arguments other than those of decentral's command."""
-    if "arguments_in" in manifest:
-        return manifest["arguments_in"] == ARGUMENTS_FILE
-    return _get_old_arguments(manifest) not in ([], manifest.get("command", [])[1:])
+def has_script_arguments(run: Path) -> bool:
+    """Return whether the user's modules have seen the arguments of a script in the run folder ``run``."""
+    arguments = read_arguments(run, warn=lambda _: None)
+    program = read_manifest(run).get("command", [])[:1]
+    # An extended or repeated run stores the arguments of the command that started its original.
+    is_own_command = program == ["decentral"] and arguments[:1] in (["run"], ["resume"], ["repeat"])
+    return bool(arguments) and not is_own_command
 
 
 def remove_arguments(manifest: ManifestRecord) -> ManifestRecord:

@@ -275,6 +275,15 @@ def test_no_archive_has_arguments_or_checkpoints(run, tmp_path, options, is_old)
     assert "WARNING" not in verdict
 
 
+def test_copies_that_start_at_the_root_folder_spell_no_absolute_path(run):
+    (stage,) = read_stages(run)
+    stage.manifest["modules"]["method"]["folder"] = "/scratch/group/code"
+    stage.manifest["code"] |= {"modules": {"method": "scratch/group/code"}, "named": {"/data/x": "data/x"}}
+    aliases = Aliases([stage], Names([]))
+    assert aliases.replace_place("scratch/group/code/parts/a.py") == "folder-2/folder-3/folder-4/parts/a.py"
+    assert aliases.replace_path("/data/x") == "folder-1/x"
+
+
 def test_an_existing_file_an_unfinished_run_and_a_damaged_run_are_refused(run, tmp_path):
     (tmp_path / "study.zip").write_text("mine")
     assert "exists already" in call(tmp_path, "export", run, code=2)
@@ -291,7 +300,9 @@ def test_an_edit_of_the_settings_and_deleted_models_are_treated_as_in_the_origin
     shutil.rmtree(run / "Method/seed-1/models")
     with (run / "resolved.json").open("a") as file:
         file.write("\n")
-    call(tmp_path, "export", run, "--anonymous")
+    (run / "files/arguments.json").write_text('["run", "study.toml"]')  # as in an extended run
+    edit_manifest(run, lambda manifest: manifest.update(arguments_in="files/arguments.json"))
+    assert "WARNING" not in call(tmp_path, "export", run, "--anonymous")
     verdict = review(tmp_path)[1]
     assert "resolved.json was edited" in verdict
     assert "identical: 1 of 1" in verdict
