@@ -21,6 +21,7 @@ from decentral.launch.export.aliases import Aliases
 from decentral.launch.export.anonymous_manifest import ManifestRules
 from decentral.launch.export.contents import read_stages
 from decentral.launch.export.names import Names
+from decentral.results.reporting import report
 from tests.lab.fixtures import provide_lab
 from tests.lab.hosts_file import write_hosts
 from tests.support.archives import HOSTS, METHOD, USER, search_archive, unpack_archive, write_tuned_study
@@ -92,6 +93,7 @@ def run(original, tmp_path, no_report):
 def one_folder_host(tmp_path, monkeypatch):
     """Write hosts.toml, and return the names that a run on its hosts records."""
     lab = Lab(tmp_path / "home" / "hosts", ROOT, monkeypatch, hidden=False)
+    monkeypatch.setattr(report, "plots", lambda run, plots=report.plots: plots(run)[:1])  # saves seconds
     host = lab.host(HOSTS[0])
     (tmp_path / "hosts.toml").write_text(f'[[host]]\nname = "{host.name}"\npython = "{sys.executable}"\n')
     return [host.name, f'"{platform.node()}"']
