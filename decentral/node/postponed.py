@@ -130,7 +130,7 @@ class PostponedWork:
             __slots__ = ()
 
             @property
-            def values(self) -> AnyArray:  # type: ignore[override]
+            def values(self) -> AnyArray:
                 finish()
                 return self.values
 
@@ -179,7 +179,7 @@ class LentArray:
         loan = self._find_loan()
         if loan is None:
             # A slice refers to the last array in its chain of bases. The memoryview makes that this array.
-            loan = np.asarray(memoryview(self._array))
+            loan = np.asarray(self._array.data)
             self._find_loan = weakref.ref(loan)
         return loan
 
