@@ -179,8 +179,14 @@ TO_WORKER, FROM_WORKER = Codec[ToWorker](ToWorker), Codec[FromWorker](FromWorker
 # Messages between an agent and its trainer pool
 
 
+class ScriptChunk(NamedTuple):
+    """A piece of the pickle with the objects of the user's script. All pieces precede ``InitHost``."""
+
+    data: bytes
+
+
 class InitHost(NamedTuple):
-    """The launcher's first message to a host, which configures the host for the run.
+    """The launcher's first command to a host, which configures the host for the run.
 
     Attributes:
         name: the host's name in this run.
@@ -198,6 +204,7 @@ class InitHost(NamedTuple):
         memory_bytes: the most memory that the run may plan to use on the host, or None for all free memory.
         sources: the pinned sources of the user's modules (see ``pinned_sources``).
         argv: the launcher's ``sys.argv``, which these modules may read, as bytes of the file system.
+        script_parts: the variables that each part of the script's pickle defines (see ``script_module``).
     """
 
     name: str
@@ -215,6 +222,7 @@ class InitHost(NamedTuple):
     memory_bytes: int | None = None
     sources: Mapping[str, tuple[str, bytes]] = {}
     argv: Sequence[bytes] = ()
+    script_parts: Sequence[Sequence[str]] = ()
 
 
 class LoadData(NamedTuple):
@@ -667,7 +675,8 @@ class TestLinks(NamedTuple):
 
 
 ToAgent: TypeAlias = (
-    InitHost
+    ScriptChunk
+    | InitHost
     | TryTraining
     | TestLinks
     | LoadJob

@@ -17,7 +17,7 @@ from decentral import FloatArray, IntArray
 from decentral.training.interfaces import Poll
 
 _own_classes: WeakSet[type] = WeakSet()
-"""The classes of a script or notebook that this process has pickled by value."""
+"""The classes of a script or notebook that this process has pickled by value, or has from the launcher."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -90,6 +90,12 @@ def _fill_class(set_state: Callable[[type, Any], object], cls: type, state: Any)
     """
     if cls not in _own_classes:
         set_state(cls, state)
+
+
+def define_class(set_state: Callable[[type, Any], object], cls: type, state: Any) -> None:
+    """Give a class from the launcher's script its methods, which no later call replaces."""
+    set_state(cls, state)
+    _own_classes.add(cls)
 
 
 class FunctionHost(Protocol):

@@ -5,10 +5,11 @@ The connection also tracks whether the agent is alive.
 
 from __future__ import annotations
 
+import select
 import subprocess
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -43,11 +44,14 @@ class AgentConnection(Connection[FromAgent, ToAgent]):
             closed.
         facts: the agent's description of its host, such as the number of cores. It is empty until the agent's
             first reply arrives.
+        setup_sent_s: the value of ``time.monotonic()`` when the latest message of the setup was written.
     """
 
     def __init__(self, host: Host, starter: LocalStarter) -> None:
         self.host, self.name, self.remote = host, host.name, not host.local
         self.facts: Mapping[str, Any] = {}
+        self.setup_sent_s = 0.0
+        self._setup: Iterator[ToAgent] | None = None
         self._abort_reason = ""
         # An unnamed file leaves nothing behind, even if this process is killed.
         self._log = tempfile.TemporaryFile()  # noqa: SIM115 - closed by ``close``
@@ -90,9 +94,31 @@ class AgentConnection(Connection[FromAgent, ToAgent]):
         with suppress(OSError):
             super().flush()
 
+    def send_setup(self, messages: Iterator[ToAgent]) -> None:
+        """Begin to send the agent's first ``messages``. ``send_more`` continues.
+
+        A message is encoded only when the previous one has left, because together they can hold a dataset.
+        """
+        self._setup = messages
+        self._continue_setup()
+
+    def _continue_setup(self) -> None:
+        while self._setup is not None and not self.pending:
+            if (message := next(self._setup, None)) is None:
+                self._setup = None
+            else:
+                self.write(message)
+                self.setup_sent_s = time.monotonic()
+
     def send_more(self, timeout_s: float) -> float:
         """Flush, and return how much of ``timeout_s`` the caller may wait before it must flush again."""
         self.flush()
+        self._continue_setup()
+        if self._setup is not None:  # One full pipe per interval would be too slow for a dataset.
+            pipe = select.poll()
+            pipe.register(self._in, select.POLLOUT)
+            pipe.poll(1000 * _FLUSH_INTERVAL_S)
+            return 0.0
         return min(timeout_s, _FLUSH_INTERVAL_S) if self.pending else timeout_s
 
     def read_handshake(self) -> None:
@@ -114,6 +140,7 @@ class AgentConnection(Connection[FromAgent, ToAgent]):
 
         This method does not wait for the exit.
         """
+        self._setup = None
         self.stop_writing()  # the heartbeat thread keeps running, so stop it from writing first
         self._in.close()
 

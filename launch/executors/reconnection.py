@@ -150,8 +150,9 @@ class Reconnection:
         return connection
 
     def _wait_for_facts(self, connection: AgentConnection) -> None:
-        deadline_s = time.monotonic() + self._timeout_s
+        start_s = time.monotonic()
         while not connection.facts:
+            deadline_s = max(start_s, connection.setup_sent_s) + self._timeout_s
             if connection.ended:
                 raise PreflightError(f"its agent {connection.describe_exit()}")
             if self._closed.is_set() or time.monotonic() > deadline_s:

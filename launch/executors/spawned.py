@@ -1,4 +1,4 @@
-"""Run inline jobs in parallel on machines where the launcher cannot fork them.
+"""Run inline jobs in parallel where the launcher cannot fork them, as on macOS or in a notebook.
 
 Each job runs in a worker, a new Python process that imports torch and the user's modules for itself. If a
 worker cannot rebuild the job that the launcher has checked, the launcher runs the remaining jobs itself.
@@ -44,7 +44,12 @@ from decentral.launch.user_code.imports import add_folders
 from decentral.launch.user_code.needed_code import is_provided
 from decentral.launch.user_code.opened_files import list_opened_files, watch_opened_files
 from decentral.launch.user_code.pinned_sources import Sources, add_pins, pinned
-from decentral.launch.user_code.script_objects import dump_script_objects, load_script_objects
+from decentral.launch.user_code.script_module import (
+    ScriptObjects,
+    install_script_objects,
+    load_script_objects,
+)
+from decentral.launch.user_code.script_objects import dump_script_objects
 from decentral.launch.user_code.user_modules import find_user_modules, import_user_modules
 from decentral.launch.worker.agent_channel import ProgressReporter
 from decentral.system import INTERRUPT_SIGNALS, read_change_time_ns
@@ -67,7 +72,7 @@ class _Setup(NamedTuple):
 
     folders: list[str]
     imports: tuple[str, ...]
-    script_objects: bytes
+    script_objects: ScriptObjects
     sources: dict[str, tuple[str, int]]
     files: dict[str, int | None]
     created_ns: int
@@ -116,12 +121,15 @@ class SpawningExecutor(InlineExecutor):
 
     Args:
         specs: all jobs of the run.
+        script_objects: the objects that the jobs take from a script. With None, they are pickled for the
+            first job, and the launcher runs the jobs itself if that fails.
     """
 
     spawns_jobs = True
 
-    def __init__(self, specs: Sequence[JobSpec]) -> None:
+    def __init__(self, specs: Sequence[JobSpec], script_objects: ScriptObjects | None = None) -> None:
         super().__init__(parallel=True)
+        self._script_objects = script_objects
         self._arms = [spec.arm for spec in specs]
         self._use_gpus = any(arm.train.device != "cpu" for arm in self._arms)
         gpu_count = len(list_gpus()) if self._use_gpus else 0
@@ -175,7 +183,7 @@ class SpawningExecutor(InlineExecutor):
         if self._setup is None:
             modules = find_user_modules(self._arms)
             imports = tuple(name for name in modules.imports if name != "__main__")
-            objects = dump_script_objects(self._arms)
+            objects = self._script_objects or dump_script_objects(self._arms)
             sources = {name: source for name, source in _list_sources().items() if name not in pinned}
             self._setup = _Setup(
                 modules.folders, imports, objects, sources, _list_read_files(), time.time_ns(), pinned
@@ -393,7 +401,8 @@ def _load_user_code(setup: _Setup) -> None:
     add_folders(setup.folders)
     add_pins(setup.pinned)
     import_user_modules(setup.imports)
-    load_script_objects(setup.script_objects)
+    install_script_objects(setup.script_objects)
+    load_script_objects()
     # The launcher does not know the files of a module that a script has imported before the run.
     for path, changed_ns in _list_read_files().items():
         if path not in setup.files and (changed_ns or 0) > setup.created_ns:

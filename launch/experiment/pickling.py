@@ -20,6 +20,12 @@ from decentral.errors import ConfigError
 from decentral.launch.experiment.registry import RECIPE_ATTRIBUTE, custom_class_names, import_custom_class
 from decentral.network.model import without_repeats
 
+copied_definitions: dict[tuple[str, str], Any] = {}
+"""The classes and functions that this process has received with a script's objects, by module and name.
+
+A setting such as a member of an enum must belong to the copy that the script's classes use.
+"""
+
 
 def serialize(value: object, files: Collection[str] = ()) -> bytes:
     """Pickle and compress ``value``, to send it to a process that may be on another host.
@@ -91,6 +97,11 @@ class _PortableUnpickler(pickle.Unpickler):
     def __init__(self, data: io.BytesIO, files: Mapping[str, str]) -> None:
         super().__init__(data)
         self._files = files
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) in copied_definitions:
+            return copied_definitions[module, name]
+        return super().find_class(module, name)
 
     def persistent_load(self, path: Any) -> str:
         return self._files.get(path, path)

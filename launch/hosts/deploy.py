@@ -231,7 +231,11 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
         else:
             copies[EXTRAS] = extras_folder, extras.files
     data, data_copy = _plan_data(host, facts, software)
-    problems += [*extras_problems, *_find_data_problems(host, facts, data)]
+    problems += [
+        *_check_bytecode(host_platform, software),
+        *extras_problems,
+        *_find_data_problems(host, facts, data),
+    ]
     # The copy of --send-data includes the built-in datasets.
     datasets, dataset_copies, dataset_bytes = _plan_datasets(
         facts,
@@ -277,6 +281,19 @@ def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: So
         skips_datasets,
         warnings,
     )
+
+
+def _check_bytecode(host_platform: Platform, software: Software) -> list[str]:
+    """Return a message if a host cannot run the bytecode with which a script's classes are pickled."""
+    has_script_objects = "__main__" in software.user_modules.imports
+    if not has_script_objects or _parse_version(host_platform.python)[:2] == [*sys.version_info[:2]]:
+        return []
+    version = "{}.{}".format(*sys.version_info)
+    return [
+        f"it has Python {host_platform.python}, but the classes of your notebook or script can run only with "
+        f"Python {version}; install python{version} there and choose it with python = ... in the hosts file, "
+        'or define the classes in a file and name them as "my_file:Class"'
+    ]
 
 
 def _plan_code(facts: Mapping[str, Any], software: Software) -> tuple[str, dict[str, tuple[str, Files]]]:

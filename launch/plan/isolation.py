@@ -133,12 +133,13 @@ def _spawn(arm: Arm, trial: Callable[[], object]) -> bytes:
 
 def serve_trial(parent: Parent) -> None:
     """Run the trial that ``parent`` sends. The answer is None if this process cannot load the user's code."""
-    from decentral.launch.user_code.script_objects import load_script_objects
+    from decentral.launch.user_code.script_module import install_script_objects, load_script_objects
 
     folders, script_objects, pickled = parent.receive()
     imports.add_folders(folders)
     try:
-        load_script_objects(script_objects)
+        install_script_objects(script_objects)
+        load_script_objects()
         trial = deserialize(pickled)
     except IMPORT_FAILURES:
         parent.send(None)

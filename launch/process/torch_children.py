@@ -26,6 +26,7 @@ from decentral.launch.process.lifecycle import create_memory_file
 from decentral.launch.user_code.imports import add_folders
 from decentral.launch.user_code.opened_files import watch_opened_files
 from decentral.launch.user_code.pinned_sources import add_pins, pinned
+from decentral.launch.user_code.script_module import get_script_objects, install_script_objects
 from decentral.launch.user_code.user_modules import SEARCH_VARIABLE
 from decentral.transport.channels import Channel
 
@@ -66,7 +67,7 @@ def fork_or_spawn(
     def replace_interpreter(channel: Channel[ToChildT, FromChildT]) -> NoReturn:
         file = create_memory_file()
         with open(file, "wb", closefd=False) as stream:
-            pickle.dump((spawned, channel.fileno(), to_child, pinned, sys.argv), stream)
+            pickle.dump((spawned, channel.fileno(), to_child, pinned, get_script_objects(), sys.argv), stream)
         for descriptor in (file, channel.fileno(), *shared_fds):
             os.set_inheritable(descriptor, True)
         import_root = str(Path(decentral.__file__).parents[1])
@@ -80,10 +81,11 @@ def run_spawned(file: int) -> NoReturn:
     """Run the function that ``fork_or_spawn`` has pickled into ``file``, in the environment of an agent."""
     with open(file, "rb") as stream:
         stream.seek(0)
-        body, descriptor, codec, sources, sys.argv[:] = pickle.load(stream)
+        body, descriptor, codec, sources, script_objects, sys.argv[:] = pickle.load(stream)
     watch_opened_files()
     add_folders(json.loads(os.environ.get(SEARCH_VARIABLE, "[]")))
     add_pins(sources)
+    install_script_objects(script_objects)
     # A process that the user's code starts must not keep the channel open after this process exits.
     parent = socket.socket(fileno=descriptor)
     parent.set_inheritable(False)

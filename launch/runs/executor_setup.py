@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import gc
-import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from decentral.compiler.code_cache import secure_cache
@@ -18,7 +17,6 @@ from decentral.errors import (
 )
 from decentral.launch.executors.executor import Executor
 from decentral.launch.experiment.job_spec import JobSpec
-from decentral.launch.hosts.hosts import Hosts
 from decentral.launch.placement.host_rounding import (
     find_needed_placements,
     find_stored_spread,
@@ -43,8 +41,12 @@ from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.progress.display import Progress
 from decentral.launch.run_folder.manifest import HostFacts
 from decentral.launch.runs.run_options import RunOptions
+from decentral.launch.runs.script_jobs import has_threads, pickle_script_objects, suggest_cores
 from decentral.launch.trainers.fingerprint import LARGE_MODEL_VALUES
+from decentral.launch.user_code.script_classes import list_script_classes
+from decentral.launch.user_code.script_module import NO_SCRIPT_OBJECTS, ScriptObjects
 from decentral.launch.user_code.user_modules import (
+    UserModules,
     find_user_modules,
 )
 from decentral.notes import Note
@@ -84,12 +86,14 @@ def start_agents_early(
     An agent is the process that runs the nodes of one host.
 
     Yields:
-        The executor that controls the agents, or None if the run uses only this machine.
+        The executor that controls the agents, or None if the run uses only this machine. It is also None if
+        the jobs use a script's classes, because only their pickle reveals which packages the hosts need.
     """
-    if options.hosts is None:
+    arms = [spec.arm for spec in specs]
+    if options.hosts is None or list_script_classes(arms):
         yield None
         return
-    cluster = _create_remote_executor(options.hosts, specs, options, display)
+    cluster = _create_remote_executor(specs, options, display, find_user_modules(arms, options.files))
     with raise_on_sigterm(), closing(cluster):
         cluster.start_early()
         yield cluster
@@ -113,6 +117,7 @@ def open_session(
     the hosts are used.
 
     Raises:
+        ConfigError: an object of the user's script cannot be sent to other processes.
         PreflightError: this machine or a host does not meet a requirement.
     """
     if options.detach and not uses_other_debugger() and (location := find_breakpoint()) is not None:
@@ -123,6 +128,8 @@ def open_session(
     if any(spec.world.outline.entries > LARGE_MODEL_VALUES for spec in specs):
         gc.collect()  # The models of the checks are in reference cycles.
         release_free_memory()
+    arms = [spec.arm for spec in specs]
+    script_objects = pickle_script_objects(arms, options)
     # Handle signals until the very end, so that a repeated Ctrl-C cannot prevent the final manifest and the
     # report from being written.
     with Interruption().installed() as interruption:
@@ -132,26 +139,42 @@ def open_session(
         host_facts: HostFacts = {"localhost": local_facts}
         max_jobs: int | None
         if inline and options.hosts is None:
-            with closing(_create_inline_executor(specs)) as executor:
+            with closing(_create_inline_executor(specs, script_objects)) as executor:
+                if not executor.is_nonblocking:
+                    for note in suggest_cores(len(specs), local_facts["cores"], options):
+                        display.show(note)
                 max_jobs = count_local_jobs(specs, local_facts, inline=True, spawned=executor.spawns_jobs)
                 yield Session(options, display, executor, host_facts, interruption, max_jobs)
             return
         from decentral.launch.executors.cluster import LOCALHOST
         from decentral.launch.executors.forked_agent import ForkingStarter, can_fork
 
-        user_modules = find_user_modules((spec.arm for spec in specs), options.files)
+        assert script_objects is not None
+        user_modules = find_user_modules(arms, options.files)
+        user_modules = replace(user_modules, required=(*user_modules.required, *script_objects.imports))
         if options.hosts is None:
-            starter = ForkingStarter(user_modules.folders) if can_fork() else None
+            # A forked agent would have the script's objects twice.
+            starter = (
+                ForkingStarter(user_modules.folders) if can_fork() and not script_objects.parts else None
+            )
             localhost = LOCALHOST.limit(options.cores, options.memory)
-            cluster = _create_cluster(specs, hosts=localhost, starter=starter, user_modules=user_modules)
+            cluster = _create_cluster(
+                specs,
+                hosts=localhost,
+                starter=starter,
+                user_modules=user_modules,
+                script_objects=script_objects,
+            )
         # Checking the user's modules may have imported more of them.
         elif cluster is None or cluster.user_modules != user_modules:
             if cluster is not None:
                 cluster.close()
-            cluster = _create_remote_executor(options.hosts, specs, options, display)
+            cluster = _create_remote_executor(specs, options, display, user_modules, script_objects)
         with closing(cluster):
             cluster.start(interruption)  # the agents import torch while the run folder is set up
             if options.hosts is None:
+                if script_objects.parts:  # If they cannot be unpickled, no run folder should be created.
+                    cluster.wait_for_hosts(interruption)
                 max_jobs = count_local_jobs(specs, local_facts, inline=False)
             else:
                 host_facts = cluster.wait_for_hosts(interruption)
@@ -281,36 +304,42 @@ def _check_remaining_hosts(specs: Sequence[JobSpec], options: RunOptions, cluste
 
 
 @announce_if_slow("importing PyTorch")
-def _create_inline_executor(specs: Sequence[JobSpec]) -> Executor:
-    """Create the executor that runs each of the jobs ``specs`` in one process on this machine."""
+def _create_inline_executor(specs: Sequence[JobSpec], script_objects: ScriptObjects | None) -> Executor:
+    """Create the executor that runs each of the jobs ``specs`` in one process on this machine.
+
+    With ``script_objects``, the jobs run in worker processes.
+    """
     # Import lazily: only these executors need torch in the launcher's process.
     with gc_disabled():
         import torch
     from decentral.launch.executors.inline import InlineExecutor
     from decentral.launch.process.torch_children import can_fork_torch
 
-    if CAN_FORK_AFTER_TORCH:
-        # Fork only without other threads (notebooks have some): their locks would stay held in the child.
-        has_threads = threading.active_count() > 1
+    if CAN_FORK_AFTER_TORCH and script_objects is None:
         uses_several_gpus = _may_use_gpus(specs) and torch.cuda.device_count() > 1
-        if has_threads and not uses_several_gpus:
+        if has_threads() and not uses_several_gpus:
             return InlineExecutor()
-        if not has_threads and can_fork_torch():
+        if not has_threads() and can_fork_torch():
             return InlineExecutor(parallel=True)
     from decentral.launch.executors.spawned import SpawningExecutor
 
-    return SpawningExecutor(specs)
+    return SpawningExecutor(specs, script_objects)
 
 
 def _create_remote_executor(
-    hosts: Hosts, specs: Sequence[JobSpec], options: RunOptions, display: Progress
+    specs: Sequence[JobSpec],
+    options: RunOptions,
+    display: Progress,
+    user_modules: UserModules,
+    script_objects: ScriptObjects = NO_SCRIPT_OBJECTS,
 ) -> ClusterExecutor:
-    """Create an executor that deploys the code to ``hosts`` and runs the jobs there."""
+    """Create an executor that deploys the code to the hosts of ``options`` and runs the jobs there."""
     from decentral.launch.executors.recovering_cluster import find_outage_timeout_s
     from decentral.launch.hosts.deploy import RemoteStarter
     from decentral.launch.hosts.software import collect_software
 
-    user_modules = find_user_modules((spec.arm for spec in specs), options.files)
+    hosts = options.hosts
+    assert hosts is not None
     timeout_s = find_outage_timeout_s(specs)
     starter = RemoteStarter(
         hosts.kind if timeout_s is None else hosts.kind.allow_silence(timeout_s),
@@ -325,6 +354,7 @@ def _create_remote_executor(
         notify=display.note,
         user_modules=user_modules,
         inline=options.executor == "inline",
+        script_objects=script_objects,
     )
 
 

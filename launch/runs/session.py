@@ -77,6 +77,7 @@ from decentral.launch.runs.reuse import (
     warn_about_part,
 )
 from decentral.launch.runs.run_options import Repetition, RunOptions
+from decentral.launch.runs.script_jobs import pickle_script_objects
 from decentral.launch.runs.stored_engines import keep_stored_engines
 from decentral.launch.trainers.fingerprint import Fingerprint, compare_fingerprints, fingerprint_job
 from decentral.launch.user_code.code_copies import UserCode, read_user_code
@@ -135,6 +136,7 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
         if study.tuning is None:
             create_folder = partial(create_run_folder, options.out, experiment.name)
             return _start_run(study, options, display, create_folder, cluster=cluster)
+        pickle_script_objects(experiment.arms, options)  # The tuning may lack some of the arms.
         display.note("tuning on the validation split; the jobs with the chosen values follow")
         tuning_folder = _start_run(
             study.tuning,

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from decentral.errors import ConfigError, join_with_and
 from decentral.files.run_records import ManifestRecord, ModuleChange
@@ -21,6 +22,15 @@ def list_script_classes(arms: Sequence[Arm]) -> list[str]:
     """Return the names of the classes and functions that ``arms`` take from a script or notebook."""
     names = {name.partition(":") for arm in arms for name in arm.class_names}
     return sorted(name for module, _, name in names if module == "__main__")
+
+
+def get_task_arguments(value: object) -> Mapping[str, Any] | None:
+    """Return the arguments from which ``decentral.task`` has created ``value``, or None if it has not."""
+    tasks = sys.modules.get("decentral.tasks.custom.task")  # Importing this module would load torch.
+    if tasks is None or not isinstance(value, type):
+        return None
+    arguments: Mapping[str, Any] | None = tasks.task_arguments.get(value)
+    return arguments
 
 
 def format_resume_call(run: Path) -> str:
@@ -49,9 +59,8 @@ def describe_script(arms: Sequence[Arm]) -> ManifestRecord:
     for name, value in objects.items():
         with suppress(UnreadableError):
             classes[name] = content_digest({name: value})
-    # Importing the module of the tasks would load torch.
-    tasks = getattr(sys.modules.get("decentral.tasks.custom.task"), "task_arguments", {})
-    options, inputs = digest_options({name: tasks.get(value, value) for name, value in objects.items()})
+    definitions = {name: get_task_arguments(value) or value for name, value in objects.items()}
+    options, inputs = digest_options(definitions)
     return {"script_classes": classes, "script_options": options, "script_inputs": inputs}
 
 

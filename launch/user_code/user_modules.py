@@ -82,7 +82,7 @@ class UserModules:
     modules: tuple[Module, ...] = ()
     imports: tuple[str, ...] = ()
     required: tuple[str, ...] = ()
-    """The installed modules that tasks list in ``required_modules``, because they import them lazily."""
+    """The installed modules that tasks list in ``required_modules``, or that a script's objects import."""
     sources: tuple[Path, ...] = ()
     """The files of ``modules`` that the code imports."""
     named: NamedFiles = NO_FILES

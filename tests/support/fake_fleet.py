@@ -37,6 +37,7 @@ class FakeAgent:
         self.facts = {"cores": host.cores or 1, "memory_available": AMPLE_MEMORY}
         self.written: list[Any] = []
         self.write = self.written.append
+        self.send_setup = self.written.extend
         self.close_input = lambda: None
         self.send_more = lambda timeout_s: timeout_s
 

@@ -119,7 +119,7 @@ def test_an_agent_that_nobody_has_taken_is_closed(attempts: Attempts) -> None:
 def test_an_agent_that_does_not_describe_its_host_is_closed(
     ended: bool, problem: str, attempts: Attempts
 ) -> None:
-    agent = Mock(facts={}, ended=ended, describe_exit=lambda: "has died")
+    agent = Mock(facts={}, setup_sent_s=0.0, ended=ended, describe_exit=lambda: "has died")
     assert attempts.run(agent).problem == problem
     agent.close.assert_called_once()
 
