@@ -166,10 +166,12 @@ def _import_rule(name: str, key: str, setting: str = "name") -> Any:
         cause = f"{type(error).__name__}: {error}".replace("\n", " ")
         message = f"module {module_path} cannot be imported ({cause})"
         raise ConfigError(format_problem(name_key, name, message, install)) from error
+    variables = [item for candidate in modules for item in vars(candidate).items()]
+    if hasattr(modules[0], rule_name):  # A script's function is unpickled only when it is asked for.
+        variables.insert(0, (rule_name, getattr(modules[0], rule_name)))
     rules = {
         attribute: value
-        for candidate in modules
-        for attribute, value in vars(candidate).items()
+        for attribute, value in variables
         if callable(value)
         and not inspect.isabstract(value)
         and (hasattr(value, _METHOD_NAMES[key]) or not is_supported_package)
