@@ -13,7 +13,6 @@ import sys
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, lru_cache
-from importlib import import_module
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -60,8 +59,6 @@ class _ScriptModule(ModuleType):
     def __load_part(self, name: str) -> None:
         """Load the next part, which ``_ScriptPickler.dump_part`` has written for the variable ``name``."""
         try:
-            if (dtype := self.__unpickler.load()) is not None:
-                import_module("torch").set_default_dtype(dtype)
             self.__unpickler.load()
             copies = self.__unpickler.load()
         except IMPORT_FAILURES as error:
@@ -106,7 +103,8 @@ def load_script_objects() -> None:
 
 def make_cached_function(function: Callable[..., Any], parameters: Mapping[str, Any]) -> Callable[..., Any]:
     """Wrap ``function`` in a new ``lru_cache`` with the given ``parameters``."""
-    return lru_cache(**parameters)(function)
+    cached: Callable[..., Any] = lru_cache(**parameters)(function)
+    return cached
 
 
 def make_cached_property(function: Callable[[Any], Any], name: str | None) -> cached_property[Any]:

@@ -103,10 +103,9 @@ class _ScriptPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def dump_part(self, name: str, value: object) -> list[str]:
         """Pickle the script's variable ``name``, and return it with the other variables that it brings along.
 
-        A part consists of three pickles: torch's default dtype, the value, and the classes and functions
-        that other pickles may refer to by their module and name.
+        A part consists of two pickles. The first has the value. The second lists the classes and functions in
+        it that other pickles may refer to by their module and name.
         """
-        self.dump(_find_changed_dtype())
         self.dump(value)
         copies = {("__main__", name): value, **self._copies}
         self._copies = {}
@@ -168,11 +167,3 @@ def _resolve_field_types(cls: type, attributes: dict[str, Any]) -> None:
             with suppress(Exception):  # The type is not needed, or the launcher would have refused it.
                 annotations[name] = resolve_annotation(cls, name)
     attributes["__annotations__"] = annotations
-
-
-def _find_changed_dtype() -> object:
-    """Return torch's default dtype if the script has changed it, and otherwise None."""
-    torch = sys.modules.get("torch")
-    if torch is None or torch.get_default_dtype() == torch.float32:
-        return None
-    return torch.get_default_dtype()

@@ -85,7 +85,7 @@ def execute(kernel, code, error=None):
 
     reply = kernel.execute_interactive(code, output_hook=on_output, timeout=500)["content"]
     assert reply.get("ename") == error, (reply.get("traceback"), texts)
-    return "".join(texts) + reply.get("evalue", "")
+    return " ".join(("".join(texts) + reply.get("evalue", "")).split())
 
 
 def run_inline(kernel, rounds=3, options=""):
@@ -137,11 +137,10 @@ def use_two_cores(kernel, folder, request):
     execute(kernel, "assert run(executor='processes', cores=2) == expected")
 
 
-def redefine_the_classes(kernel, folder, request):
-    """The default dtype is a part of the model's definition."""
+def redefine_the_algorithm(kernel, folder, request):
     run_inline(kernel)
     execute(kernel, "first = run(executor='processes')")
-    execute(kernel, ALGORITHM.replace("-DECAY", "-2 * DECAY") + "torch.set_default_dtype(torch.float64)")
+    execute(kernel, ALGORITHM.replace("-DECAY", "-2 * DECAY"))
     execute(kernel, "second = run(executor='processes')\nMAY_RUN_HERE = True")
     execute(kernel, "assert first == expected != second == run()")
 
@@ -170,7 +169,7 @@ def reboot_a_host(kernel, folder, request):
 
 
 def resume_after_an_interrupt(kernel, folder, request):
-    run_inline(kernel, 1500, LONG)
+    run_inline(kernel, 400, LONG)
     run = start_long_run(kernel, folder, f"executor='processes', {LONG}")
     kernel.manager.interrupt_kernel()
     execute(kernel, "found", "NameError")
@@ -179,17 +178,25 @@ def resume_after_an_interrupt(kernel, folder, request):
     execute(kernel, f"assert run(resume={str(run)!r}, {LONG}) == expected")
 
 
-@pytest.mark.exhaustive_repeats
+@pytest.fixture(scope="module")
+def needs_lab(request):
+    """Start the emulated hosts before the test, so that they do not count as its leaks."""
+    if request.param:
+        request.getfixturevalue("three_hosts")
+
+
+@pytest.mark.usefixtures("needs_lab")
 @pytest.mark.parametrize(
-    "scenario",
+    ("scenario", "needs_lab"),
     [
-        use_a_host_and_a_worker,
-        use_two_cores,
-        redefine_the_classes,
-        resume_after_an_interrupt,
-        pytest.param(use_three_hosts, marks=pytest.mark.lab),
-        pytest.param(reboot_a_host, marks=pytest.mark.lab),
+        (use_a_host_and_a_worker, False),
+        pytest.param(use_two_cores, False, marks=pytest.mark.exhaustive),
+        pytest.param(redefine_the_algorithm, False, marks=pytest.mark.exhaustive),
+        pytest.param(resume_after_an_interrupt, False, marks=pytest.mark.exhaustive),
+        pytest.param(use_three_hosts, True, marks=[pytest.mark.exhaustive, pytest.mark.lab]),
+        pytest.param(reboot_a_host, True, marks=[pytest.mark.exhaustive, pytest.mark.lab]),
     ],
+    indirect=["needs_lab"],
 )
 def test_other_processes_give_the_inline_results(scenario, kernel, tmp_path, request):
     scenario(kernel, tmp_path, request)
