@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from html import escape
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, cast, get_args
+from typing import Any, Literal, NamedTuple, TypeAlias, cast, get_args
 from urllib.parse import quote
 
 import numpy as np
@@ -32,11 +33,14 @@ from decentral.results.analysis.local_evaluation import describe_local_evaluatio
 from decentral.results.analysis.own_evaluation import describe_own_evaluation
 from decentral.results.analysis.quantities import time_label
 from decentral.results.analysis.recorded import list_field_columns
+from decentral.results.analysis.scenario_curves import list_scenarios
 from decentral.results.analysis.servers import describe_server_model
 from decentral.results.analysis.view import View
 from decentral.results.plots.curves import Curves, select_curves, select_traffic_curves
 from decentral.results.plots.labels import choose_fonts
+from decentral.results.plots.scenario_grid import ScenarioGrid
 from decentral.results.plots.style import (
+    COLUMN_INCHES,
     ArmStyle,
     Format,
     PaperFigure,
@@ -50,6 +54,7 @@ from decentral.results.plots.style import (
     new_column_axes,
     select_drawn_rows,
     shade_offline_periods,
+    use_style,
     widen_flat_y,
 )
 from decentral.results.reading.read import read_run
@@ -63,6 +68,24 @@ from decentral.training.interfaces import FinalModel
 Over: TypeAlias = Literal["time", "rounds", "bytes"]
 Width: TypeAlias = Literal["default", "column"]
 _MB = 1e6
+
+
+class _XAxis(NamedTuple):
+    """The ``column`` on the x axis, the column ``point`` by which seeds are averaged, and the ``label``."""
+
+    column: str
+    point: str
+    label: str
+
+
+def _add_x_axis(run: Run, table: pd.DataFrame, over: str) -> _XAxis:
+    """Return the x axis for curves over time, rounds or bytes, and add its column to ``table`` if needed."""
+    if over == "time":
+        return _XAxis("time_s", "time_s", time_label(run))
+    if over == "rounds":
+        return _XAxis("round", "round", "local rounds")
+    table["sent_mb"] = table["total_bytes"] / _MB
+    return _XAxis("sent_mb", "point", "sent (MB/node)")
 
 
 class Results:
@@ -258,8 +281,8 @@ class Results:
         """Plot a metric or any other logged quantity, with one curve for each arm.
 
         A curve is the mean over nodes and seeds. Its band is the 95 % confidence interval over seeds.
-        Over a swept key, each point is a final result with that interval, and each arm has its chosen
-        hyperparameters.
+        A new figure has a panel for each scenario. Over a swept key, each point is a final result with that
+        interval. In both cases, each arm has its chosen hyperparameters.
 
         Args:
             score: the quantity to plot. The default is the primary metric. It may be a metric in ``scores``,
@@ -273,7 +296,7 @@ class Results:
             seed_lines: whether to draw a thin line for each of 2 to 5 seeds.
 
         Returns:
-            The axes. To save the figure, call ``axes.figure.savefig("name.pdf")``.
+            The axes, or those of the first panel. ``axes.figure.savefig("name.pdf")`` saves the figure.
 
         Raises:
             ConfigError: the run did not measure ``score``, ``over`` is unknown, or the run sweeps a
@@ -287,6 +310,8 @@ class Results:
                 if over == "bytes"
                 else select_curves(self.logs, score, by_round=over == "rounds")
             )
+            if axes is None and list_scenarios(self.logs):
+                return self._plot_scenarios(curves, over, width, seed_lines=seed_lines)
             draw = partial(self._draw_curves, curves=curves, over=over, seed_lines=seed_lines)
         else:
             draw = partial(select_result(self.logs, score, over).draw)
@@ -307,18 +332,31 @@ class Results:
             text.set_usetex(False)  # The labels are not LaTeX, in which % starts a comment.
         return axes
 
+    def _plot_scenarios(self, curves: Curves, over: str, width: Width, *, seed_lines: bool) -> Axes:
+        """Draw ``curves`` in a new figure with a panel for each scenario, and return the first panel."""
+        from matplotlib import pyplot
+
+        x_axis = _add_x_axis(self.logs, curves.table, over)
+        style = use_style(column=True) if width == "column" else nullcontext()
+        with style, pyplot.rc_context({"text.usetex": False}):
+            figure = pyplot.figure(FigureClass=PaperFigure, layout="constrained")
+            if width == "column":
+                figure.set_figwidth(COLUMN_INCHES[0])
+            grid = ScenarioGrid(self.logs, figure)
+            options: Any = {"at": x_axis.point, "new": curves.fresh_column, "scale": curves.scale}
+            grid.draw_curves(curves.table, x_axis.column, curves.column, seed_lines=seed_lines, **options)
+            grid.fit_y(curves.limits)
+            if over == "time":
+                grid.shade(shade_offline_periods)
+            grid.finish(x_axis.label, curves.label, integer_x=over == "rounds")
+            choose_fonts(figure)
+        return figure.axes[0]
+
     def _draw_curves(self, axes: Axes, curves: Curves, over: str, *, seed_lines: bool) -> list[ArmStyle]:
         """Draw ``curves`` over time, rounds or bytes, and return the styles for the legend."""
         run = self.logs
         table = curves.table
-        point_column = {"time": "time_s", "rounds": "round", "bytes": "point"}[over]
-        if over == "bytes":
-            table["sent_mb"] = table["total_bytes"] / _MB
-        x, label = {
-            "time": ("time_s", time_label(run)),
-            "rounds": ("round", "local rounds"),
-            "bytes": ("sent_mb", "sent (MB/node)"),
-        }[over]
+        x, point_column, label = _add_x_axis(run, table, over)
         options: dict[str, Any] = {"at": point_column, "new": curves.fresh_column, "scale": curves.scale}
         has_earlier_curves = bool(axes.lines)
         drawn = []

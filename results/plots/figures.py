@@ -19,6 +19,7 @@ from decentral.results.analysis import metrics, recorded, target_times
 from decentral.results.analysis.quantities import (
     time_term,
 )
+from decentral.results.analysis.scenario_curves import choose_curves, list_scenarios
 from decentral.results.analysis.statistics import MIN_SEEDS_FOR_CI
 from decentral.results.analysis.sweeps import MAX_PLOTTED_ARMS, build_panels, find_sweep_run
 from decentral.results.plots import privacy, sweep_figure, time_use
@@ -26,6 +27,7 @@ from decentral.results.plots.delivery_map import MAX_CELLS, plot_delivery_map
 from decentral.results.plots.labels import make_label, make_unique_labels
 from decentral.results.plots.learning_curves import (
     plot_consensus,
+    plot_evaluation_loss,
     plot_loss,
     plot_metric_over_bytes,
     plot_metric_over_rounds,
@@ -33,9 +35,11 @@ from decentral.results.plots.learning_curves import (
     plot_node_std,
     plot_recorded_field,
     plot_staleness,
+    plot_training_loss,
     uses_squared_distance,
 )
 from decentral.results.plots.node_figures import describe_partition, plot_final_distribution, plot_partition
+from decentral.results.plots.scenario_grid import select_variants
 from decentral.results.plots.style import (
     OFFLINE_BINS,
     SEEDS_DRAWN,
@@ -57,6 +61,9 @@ _WAIT_CAUSES = (
 _SWEEP_PLOTS = ("winner_map", "sweep", "sweep_time", "sweep_tops", "sweep_agreement", "time_use")
 _PANEL_PLOTS = (*_SWEEP_PLOTS, "score_time", "score_rounds", "spread_rounds", "consensus_rounds")
 """The figures that are drawn for a sweep with many arms, if it needs at most ``_MAX_PANELS`` panels."""
+_MAX_SCENARIOS = 12
+_SCENARIO_PLOTS = ("score_time", "score_bytes")
+"""The curves that are drawn for every sweep with at most ``_MAX_SCENARIOS`` scenarios."""
 
 
 class Plot(NamedTuple):
@@ -88,9 +95,9 @@ def plots(run: Run) -> list[Plot]:
         "Each shape is a histogram of all nodes with all seeds, scaled to its fullest bin. The colored ticks "
         "mark the lowest and the highest value"
     )
-    periods_note = (
-        "Yellow shading marks timeline periods that apply to all arms. " if find_shared_periods(run) else ""
-    )
+    shaded = [select_variants(run, scenario.arms) for scenario in list_scenarios(run)] or [run]
+    has_periods = any(map(find_shared_periods, shaded))
+    periods_note = "Yellow shading marks timeline periods that apply to all arms. " if has_periods else ""
     time_axis_note = (
         f"The x axis shows time, because the nodes of asynchronous arms have no common rounds. {offline_note}"
         if is_asynchronous
@@ -268,14 +275,7 @@ def plots(run: Run) -> list[Plot]:
             "the averaged model, computed over all parameters and averaged over nodes. Points where the "
             f"distance is practically 0, such as the common initial model, are not shown. {time_axis_note}",
         ),
-        Plot(
-            "loss_rounds",
-            "Loss",
-            plot_loss,
-            "The left panel shows the training loss in each local round. The right panel shows the loss "
-            "at each evaluation. Both are averaged over nodes."
-            f"{_explain_round_axis(run)}",
-        ),
+        *_list_loss_plots(run),
         Plot(
             "timeline",
             "Computation and transfers",
@@ -288,14 +288,40 @@ def plots(run: Run) -> list[Plot]:
     ]
     if len(run.arms) <= MAX_PLOTTED_ARMS or find_sweep_run(run) is not run:
         return [*all_plots, *list_recorded_plots(run).values()]
-    kept = _PANEL_PLOTS if len(build_panels(run)) <= _MAX_PANELS else _SWEEP_PLOTS
+    kept = set(_PANEL_PLOTS if _count_panels(run) <= _MAX_PANELS else _SWEEP_PLOTS)
+    if 0 < len(list_scenarios(run)) <= _MAX_SCENARIOS:
+        kept.update(_SCENARIO_PLOTS)
     return [*(plot for plot in all_plots if plot.name in kept), *list_recorded_plots(run).values()]
+
+
+def _count_panels(run: Run) -> int:
+    """Return the number of combinations of swept values whose curves would need their own panels."""
+    return max(len(build_panels(run)), len(list_scenarios(run)))
+
+
+def _list_loss_plots(run: Run) -> list[Plot]:
+    """Return the figure of both losses, or a figure for each loss if the scenarios need the panels."""
+    round_note = _explain_round_axis(run)
+    if not list_scenarios(run):
+        caption = (
+            "The left panel shows the training loss in each local round. The right panel shows the loss "
+            f"at each evaluation. Both are averaged over nodes.{round_note}"
+        )
+        return [Plot("loss_rounds", "Loss", plot_loss, caption)]
+    training = "The training loss in each local round, averaged over nodes."
+    evaluation = f"The loss at each evaluation, averaged over nodes.{round_note}"
+    return [
+        Plot("loss_rounds", "Training loss", plot_training_loss, training),
+        Plot(
+            "test_loss_rounds", f"{evaluation_split(run).capitalize()} loss", plot_evaluation_loss, evaluation
+        ),
+    ]
 
 
 def list_recorded_plots(run: Run) -> dict[str, Plot]:
     """Return the figures of the first numeric fields of ``node.record``, by the name of the field."""
     names = recorded.list_numeric_fields(run)[:_MAX_RECORDED_PLOTS]
-    if not names or (len(run.arms) > MAX_PLOTTED_ARMS and len(build_panels(run)) > _MAX_PANELS):
+    if not names or (len(run.arms) > MAX_PLOTTED_ARMS and _count_panels(run) > _MAX_PANELS):
         return {}
     result, rounds = {}, recorded.join_rounds(run)
     for number, name in enumerate(names, 1):
@@ -338,6 +364,24 @@ def explain_curves(run: Run) -> str:
     )
     return (
         f"Each curve is the mean over nodes and {seeds} seeds, until the first seed ends.{thin}{band}{names}"
+    )
+
+
+def explain_panels(run: Run) -> str:
+    """Return the report's note on the curves of several scenarios, or "" if the run has only one."""
+    count = len(list_scenarios(run))
+    if not count:
+        return ""
+    if count > _MAX_SCENARIOS:
+        return (
+            f"The report has no curves for {count} scenarios. Select scenarios with decentral report RUN "
+            "--scenario KEY=VALUE, or draw them all with run.plot() in Python."
+        )
+    if not choose_curves(run).shows_best:
+        return "Each panel shows one scenario."
+    return (
+        "Each panel shows one scenario, and each arm has its best hyperparameters there, which is "
+        "optimistic. To see the curves of the other values, add --scenario or --arm to decentral report RUN."
     )
 
 

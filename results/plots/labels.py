@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 import unicodedata
 from collections import Counter
 from collections.abc import Sequence
@@ -12,6 +13,7 @@ from itertools import accumulate
 from matplotlib import font_manager
 from matplotlib.artist import Artist
 from matplotlib.text import Text
+from matplotlib.textpath import text_to_path
 
 FONT = "DejaVu Sans"
 _MAX_WIDTH = 42
@@ -57,6 +59,25 @@ def make_unique_labels(names: Sequence[str]) -> list[str]:
 def display_width(text: str) -> int:
     """Return the width of ``text`` in Latin letters. Chinese characters and emoji count twice."""
     return sum(2 if unicodedata.east_asian_width(c) in "WF" else 1 for c in text)
+
+
+def measure_text(text: str, size: float) -> float:
+    """Return the approximate width in inches of one line of ``text``, in a font of ``size`` points."""
+    # The font may lack other characters, so digits stand in for them.
+    plain = "".join(c if c.isascii() and c.isprintable() else "0" * display_width(c) for c in text)
+    font = font_manager.FontProperties(family=[FONT], size=size)
+    points, _, _ = text_to_path.get_text_width_height_descent(plain, font, ismath=False)
+    return float(points) / 72
+
+
+def wrap_text(text: str, inches: float, size: float) -> list[str]:
+    """Split ``text`` into lines that are at most ``inches`` wide, in a font of ``size`` points."""
+    letters = int(len(text) * inches / (measure_text(text, size) or inches)) + 1
+    while True:
+        lines = textwrap.wrap(text, letters)
+        if letters == 1 or all(measure_text(line, size) <= inches for line in lines):
+            return lines
+        letters -= 1
 
 
 def choose_fonts(artist: Artist) -> bool:

@@ -7,6 +7,7 @@ limits depend only on the measured values, so a band may be clipped.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -23,12 +24,15 @@ from decentral.results.analysis.quantities import (
     time_label,
 )
 from decentral.results.analysis.round_curves import aggregate_by_own_round
+from decentral.results.analysis.scenario_curves import list_scenarios
 from decentral.results.analysis.sweeps import Panel, build_panels
 from decentral.results.plots.curves import select_traffic_curves
 from decentral.results.plots.labels import make_label, make_unique_labels
+from decentral.results.plots.scenario_grid import open_report_grid
 from decentral.results.plots.style import (
     GRAY,
     ArmStyle,
+    Shader,
     add_arm_legend,
     add_line_legend,
     assign_run_styles,
@@ -64,15 +68,10 @@ def assign_curve_styles(run: Run) -> dict[str, ArmStyle]:
 
 def plot_metric_over_time(run: Run) -> Figure | None:
     """Plot the mean metric over time, using the latest evaluation of each node at every point."""
-    figure = _plot_metric_curves(run, metrics.aggregate_by_time(run), "time_s", fresh_column="fresh")
-    if figure is None:
-        return None
-    target = target_times.find_target(run)
-    for axes in figure.axes:
-        shade_offline_periods(axes, run)
-        shade_periods(axes, run)
-        if target is not None:
-            _draw_target(axes, target.value * metric_scale(run), format_metric_value(run, target.value))
+    table, shaders = metrics.aggregate_by_time(run), (shade_offline_periods, shade_periods)
+    figure = _plot_metric_curves(run, table, "time_s", fresh_column="fresh", shaders=shaders)
+    if figure is not None:
+        _draw_target(figure, run)
     return figure
 
 
@@ -85,16 +84,24 @@ def plot_metric_over_bytes(run: Run) -> Figure | None:
     totals = sent.groupby(table["arm"], observed=True).max()
     totals = totals[totals > 0]
     unit, size = ("GB", 1e9) if totals.max() >= 5e9 else ("MB", 1e6) if totals.max() >= 5e4 else ("kB", 1e3)
-    figure, (axes,) = new_figure()
-    if totals.max() > _LOG_AXIS_RATIO * totals.min():
-        axes.set_xscale("log")
+    is_logarithmic = totals.max() > _LOG_AXIS_RATIO * totals.min()
+    if is_logarithmic:
         table = table[sent >= totals.min() / 30]
     table["total_bytes"] /= size
+    options: Any = {"at": "point", "new": "fresh", "scale": metric_scale(run)}
+    if list_scenarios(run):
+        with open_report_grid(run) as grid:
+            grid.draw_curves(table, "total_bytes", "node_avg", log_x=is_logarithmic, **options)
+            grid.fit_y(metric_range(run))
+            _draw_target(grid.figure, run)
+            return grid.finish(f"sent ({unit}/node)", metric_label(run))
+    figure, (axes,) = new_figure()
+    if is_logarithmic:
+        axes.set_xscale("log")
     rows_by_arm = RowGroups(select_drawn_rows(run, table), "arm")
     drawn = []
     for arm, style in assign_curve_styles(run).items():
         if len(rows := rows_by_arm[arm]):
-            options: Any = {"at": "point", "new": "fresh", "scale": metric_scale(run)}
             drawn.append(draw_curve(axes, rows, "total_bytes", "node_avg", style, **options))
     fit_y(axes, *metric_range(run))
     if axes.get_xscale() == "log":
@@ -102,9 +109,7 @@ def plot_metric_over_bytes(run: Run) -> Figure | None:
         axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 300 * low else (1,)))
         axes.xaxis.set_major_formatter("{x:g}")
         axes.xaxis.set_minor_formatter(NullFormatter())
-    target = target_times.find_target(run)
-    if target is not None:
-        _draw_target(axes, target.value * metric_scale(run), format_metric_value(run, target.value))
+    _draw_target(figure, run)
     axes.set(xlabel=f"sent ({unit}/node)", ylabel=metric_label(run))
     add_arm_legend(figure, drawn)
     return figure
@@ -136,10 +141,8 @@ def plot_consensus(run: Run) -> Figure | None:
     # All nodes start with the same model. That distance of almost 0 must not determine the axis limits.
     table = table[table["consensus"] > 1e-6 * table["consensus"].median()]
     x, fresh_column = ("time_s", "fresh_average") if is_asynchronous else ("round", None)
-    figure = plot_curves(run, table, x, y, label, fresh_column=fresh_column, log=True)
-    for axes in figure.axes if figure is not None and is_asynchronous else ():
-        shade_offline_periods(axes, run)
-    return figure
+    shaders = [shade_offline_periods] if is_asynchronous else []
+    return plot_curves(run, table, x, y, label, fresh_column=fresh_column, log=True, shaders=shaders)
 
 
 def plot_staleness(run: Run) -> Figure | None:
@@ -153,12 +156,21 @@ def plot_staleness(run: Run) -> Figure | None:
     return plot_curves(run, table, "round", "staleness", "staleness (rounds)", height=2.7)
 
 
-def _draw_target(axes: Axes, value: float, label: str) -> None:
-    low, high = axes.get_ylim()
-    if low <= value <= high:
+def _draw_target(figure: Figure, run: Run) -> None:
+    """Draw the target as a dotted line in each panel. Of several scenarios, only the first gets its label."""
+    target = target_times.find_target(run)
+    if target is None:
+        return
+    value = target.value * metric_scale(run)
+    for axes in figure.axes:
+        low, high = axes.get_ylim()
+        if not low <= value <= high:
+            continue
         axes.axhline(value, color=GRAY, linewidth=0.9, linestyle=(0, (1, 1.5)), zorder=1)
-        axes.annotate(
-            f"target {label}",
+        if list_scenarios(run) and axes is not figure.axes[0]:
+            continue
+        label = axes.annotate(
+            f"target {format_metric_value(run, target.value)}",
             (0.0, value),  # At the left edge, the curves are still far from the target.
             xycoords=("axes fraction", "data"),
             xytext=(2, 2),
@@ -167,6 +179,8 @@ def _draw_target(axes: Axes, value: float, label: str) -> None:
             color=GRAY,
             bbox={"facecolor": "white", "edgecolor": "none", "pad": 1.0},
         )
+        if list_scenarios(run):
+            label.set_zorder(1.5)  # In a small panel, the label would hide the curves.
 
 
 def plot_metric_over_rounds(run: Run) -> Figure | None:
@@ -184,6 +198,18 @@ def plot_node_std(run: Run) -> Figure | None:
     # The standard deviation is largest if half of the nodes are at each end of the metric's range.
     within = (0.0, (high - low) / 2)
     return plot_curves(run, table, "round", "node_std", label, scale=metric_scale(run), y_range=within)
+
+
+def plot_training_loss(run: Run) -> Figure | None:
+    """Plot the training loss over local rounds."""
+    table = metrics.average_training_loss(run).dropna(subset=["train_loss"])
+    return plot_curves(run, table, "round", "train_loss", "training loss", log=True)
+
+
+def plot_evaluation_loss(run: Run) -> Figure | None:
+    """Plot the loss at each evaluation over local rounds."""
+    table = select_complete_rows(aggregate_by_own_round(run)).dropna(subset=["test_loss"])
+    return plot_curves(run, table, "round", "test_loss", f"{evaluation_split(run)} loss", log=True)
 
 
 def plot_loss(run: Run) -> Figure | None:
@@ -216,7 +242,13 @@ def plot_loss(run: Run) -> Figure | None:
 
 
 def _plot_metric_curves(
-    run: Run, table: pd.DataFrame, x: str, *, fresh_column: str | None = None, dashed: str | None = None
+    run: Run,
+    table: pd.DataFrame,
+    x: str,
+    *,
+    fresh_column: str | None = None,
+    dashed: str | None = None,
+    shaders: Sequence[Shader] = (),
 ) -> Figure | None:
     """Plot each arm's metric, averaged over nodes, against the column ``x`` of ``table``.
 
@@ -232,6 +264,7 @@ def _plot_metric_curves(
         dashed=dashed,
         scale=metric_scale(run),
         y_range=metric_range(run),
+        shaders=shaders,
     )
 
 
@@ -248,15 +281,24 @@ def plot_curves(
     log: bool = False,
     y_range: tuple[float, float] = (0.0, math.inf),
     height: float = 3.15,
+    shaders: Sequence[Shader] = (),
 ) -> Figure | None:
     """Plot the column ``y`` against the column ``x`` (rounds or time), with one curve per arm.
 
-    ``dashed`` names a second column, which is drawn as a dashed line. A sweep gets one panel per combination
-    of values, and all panels have the same axis limits. The result is None if there are no values to plot.
+    ``dashed`` names a second column, which is drawn as a dashed line. A sweep gets one panel per scenario,
+    or else per combination of hyperparameters, and all panels have the same axis limits. The ``shaders`` mark
+    periods in each panel. The result is None if there are no values to plot.
     """
     has_dashed = dashed is not None and bool(table[dashed].notna().any())
     if not has_dashed and not table[y].notna().any():
         return None
+    x_label = "local rounds" if x == "round" else time_label(run)
+    if list_scenarios(run):
+        with open_report_grid(run) as grid:
+            grid.draw_curves(table, x, y, dashed=dashed, new=fresh_column, scale=scale)
+            grid.fit_y(y_range, log=log)
+            grid.shade(*shaders)
+            return grid.finish(x_label, label, integer_x=x == "round")
     layout = build_panels(run) or [Panel("", {arm: arm for arm in run.arms})]
     columns = min(len(layout), 2 if len(layout) in (2, 4) else 3)
     height = height if len(layout) == 1 else 0.6 + 2.2 * math.ceil(len(layout) / columns)
@@ -279,6 +321,24 @@ def plot_curves(
                 if dashed:
                     draw_curve(axes, rows, x, dashed, style, new=fresh_column, scale=scale, dashed=True)
         axes.set_title(title, fontsize=8.5)
+    _equalize_limits(all_axes, y_range, log=log)
+    for index, axes in enumerate(all_axes):
+        axes.set_xlabel(x_label)
+        if x == "round":
+            label_round_axis(axes)
+        if index < len(all_axes) - columns:
+            axes.set_xlabel("")
+        axes.set_ylabel(label if index % columns == 0 else "")
+        for shade in shaders:
+            shade(axes, run)
+    if has_dashed and len(layout) == 1:  # Small panels have no room, and the caption explains the lines too.
+        add_line_legend(all_axes[0])
+    add_arm_legend(figure, list(drawn.values()))
+    return figure
+
+
+def _equalize_limits(all_axes: Sequence[Axes], y_range: tuple[float, float], *, log: bool) -> None:
+    """Give all panels the limits that fit all their curves. ``log`` allows a logarithmic y axis."""
     if log and any([try_log_y(axes) for axes in all_axes]):
         for axes in all_axes:
             axes.set_yscale("log")
@@ -286,18 +346,8 @@ def plot_curves(
         fit_y(axes, *y_range)
     axis_limits = np.array([(*axes.get_xlim(), *axes.get_ylim()) for axes in all_axes if axes.has_data()])
     lowest, highest = axis_limits.min(axis=0), axis_limits.max(axis=0)
-    for index, axes in enumerate(all_axes):
-        axes.set_xlabel(time_label(run))
-        if x == "round":
-            label_round_axis(axes)
+    for axes in all_axes:
         axes.set(xlim=(lowest[0], highest[1]), ylim=(lowest[2], highest[3]))
-        if index < len(all_axes) - columns:
-            axes.set_xlabel("")
-        axes.set_ylabel(label if index % columns == 0 else "")
-    if has_dashed and len(layout) == 1:  # Small panels have no room, and the caption explains the lines too.
-        add_line_legend(all_axes[0])
-    add_arm_legend(figure, list(drawn.values()))
-    return figure
 
 
 def plot_recorded_field(run: Run, name: str, *, over_time: bool) -> Figure | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 import math
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Any, Literal, TypeAlias
@@ -40,6 +40,8 @@ from decentral.results.reading.row_groups import RowGroups
 from decentral.results.reading.run_data import JOB, Run
 
 Format: TypeAlias = Literal["png", "pdf", "svg"]
+Shader: TypeAlias = Callable[[Axes, Run], None]
+"""A function that marks periods on a time axis, such as ``shade_periods``."""
 
 # Okabe and Ito's palette without its yellow, which is too faint for lines on white.
 PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
@@ -49,6 +51,7 @@ GRAY = "#555555"
 # The seed counts for which each seed gets its own line. More lines would clutter the figure, and the
 # confidence band is then narrow enough to read.
 SEEDS_DRAWN = range(2, 6)
+REPORT_WIDTH_INCHES = 5.6
 COLUMN_INCHES = (3.15, 2.5)
 """The size of a figure for one column. Common styles have columns of at least this width."""
 _MIN_PLOT_INCHES = 2.0
@@ -193,18 +196,23 @@ def new_figure(
     """
     columns = 1 if stacked else min(panels, columns or panels)
     with mpl.rc_context(_RC):
-        figure = Figure(figsize=(5.6, height), layout="constrained")
+        figure = Figure(figsize=(REPORT_WIDTH_INCHES, height), layout="constrained")
         axes = figure.subplots(math.ceil(panels / columns), columns, squeeze=False, sharex=stacked)
     for spare in axes.flat[panels:]:
         spare.remove()
     return figure, list(axes.flat[:panels])
 
 
+def use_style(*, column: bool = False) -> AbstractContextManager[None]:
+    """Return a context with the style of the report's figures, or that for one ``column`` of a paper."""
+    return mpl.rc_context(_RC | {"font.size": 8, "axes.labelsize": 8} if column else _RC)
+
+
 def new_column_axes() -> Axes:
     """Create the axes of a pyplot figure that fills one column of a paper, with text of 8 points."""
     from matplotlib import pyplot
 
-    with mpl.rc_context(_RC | {"font.size": 8, "axes.labelsize": 8}):
+    with use_style(column=True):
         _, axes = pyplot.subplots(FigureClass=PaperFigure, figsize=COLUMN_INCHES, layout="constrained")
     axes.tick_params(labelsize=8)
     return axes
@@ -358,9 +366,14 @@ def fit_y(axes: Axes, lowest: float = -math.inf, highest: float = math.inf) -> N
         lowest: the smallest possible value. The axis does not extend below it, unless a line does.
         highest: the largest possible value. The axis does not extend above it, unless a line does.
     """
-    values = _plotted_values(axes)
+    fit_shared_y([axes], lowest, highest)
+
+
+def fit_shared_y(panels: Sequence[Axes], lowest: float, highest: float) -> None:
+    """Fit the y axis that the ``panels`` share to all their lines, as ``fit_y`` does."""
+    values = _plotted_values(panels)
     if len(values):
-        axes.set_ylim(compute_limits(values, lowest, highest, log=axes.get_yscale() == "log"))
+        panels[0].set_ylim(compute_limits(values, lowest, highest, log=panels[0].get_yscale() == "log"))
 
 
 def widen_flat_y(axes: Axes) -> None:
@@ -399,22 +412,24 @@ def compute_limits(
     )
 
 
-def try_log_y(axes: Axes) -> bool:
+def try_log_y(axes: Axes, *sharing: Axes) -> bool:
     """Make the y axis logarithmic if all values are positive and span a factor of 30 or more.
+
+    ``sharing`` are further panels that share this axis.
 
     Returns:
         Whether the axis was changed.
     """
-    values = _plotted_values(axes)
+    values = _plotted_values([axes, *sharing])
     if not len(values) or values.min() <= 0 or values.max() < 30 * values.min():
         return False
     axes.set_yscale("log")
     return True
 
 
-def _plotted_values(axes: Axes) -> npt.NDArray[np.float64]:
-    """Return all finite y values of the lines in ``axes``, which excludes the confidence bands."""
-    values = [np.asarray(line.get_ydata(), dtype=np.float64) for line in axes.get_lines()]
+def _plotted_values(panels: Sequence[Axes]) -> npt.NDArray[np.float64]:
+    """Return all finite y values of the lines in the ``panels``, which excludes the confidence bands."""
+    values = [np.asarray(line.get_ydata(), dtype=np.float64) for axes in panels for line in axes.get_lines()]
     all_values: npt.NDArray[np.float64] = np.concatenate([np.empty(0), *values])
     return all_values[np.isfinite(all_values)]
 
@@ -446,14 +461,15 @@ def compute_jitter(count: int, width: float) -> npt.NDArray[np.float64]:
     return ((np.arange(count, dtype=np.float64) * 0.6180339887) % 1.0 - 0.5) * width
 
 
-def add_arm_legend(figure: Figure, styles: Sequence[ArmStyle]) -> None:
+def add_arm_legend(figure: Figure, styles: Sequence[ArmStyle], title: str = "", settings: Any = _RC) -> None:
     """Add a legend of the arms above the axes, in one row if it fits.
 
     The arms that are drawn as thin background lines share one entry, such as ``5 other arms``.
+    ``settings`` are matplotlib's settings for the legend.
     """
     thin = sum(style.thin for style in styles)
     styles = [style for style in styles if not style.thin]
-    with mpl.rc_context(_RC):
+    with mpl.rc_context(settings):
         handles = [
             Line2D([], [], color=style.color, marker=style.marker, markeredgecolor="white", label=style.label)
             for style in styles
@@ -469,6 +485,9 @@ def add_arm_legend(figure: Figure, styles: Sequence[ArmStyle]) -> None:
             legend = figure.legend(
                 handles=handles, loc="outside upper left", ncols=columns, columnspacing=1.4, handlelength=2.2
             )
+            if title:
+                legend.set_title(title, {"size": mpl.rcParams["legend.fontsize"]})
+                legend.set_alignment("left")
             if columns <= 1 or _fits_width(legend, figure):
                 return
             legend.remove()
@@ -478,10 +497,14 @@ def add_arm_legend(figure: Figure, styles: Sequence[ArmStyle]) -> None:
 def add_column_legend(figure: Figure, styles: Sequence[ArmStyle]) -> None:
     """Add a legend of the arms to a figure for one column, which grows if the legend has many rows."""
     add_arm_legend(figure, styles)
+    figure.set_figheight(max(COLUMN_INCHES[1], _MIN_PLOT_INCHES + measure_legend_height(figure)))
+
+
+def measure_legend_height(figure: Figure) -> float:
+    """Return the height of the figure's legend in inches, or 0 if it has none."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", _MISSING_GLYPH_WARNING)
-        legend_inches = figure.legends[-1].get_window_extent().height / figure.dpi
-    figure.set_figheight(max(COLUMN_INCHES[1], _MIN_PLOT_INCHES + legend_inches))
+        return float(sum(legend.get_window_extent().height for legend in figure.legends) / figure.dpi)
 
 
 def _fits_width(legend: Legend, figure: Figure) -> bool:

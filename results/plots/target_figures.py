@@ -18,14 +18,17 @@ from decentral.results.analysis.quantities import (
     format_target_times,
     time_label,
 )
+from decentral.results.analysis.scenario_curves import list_scenarios
 from decentral.results.analysis.statistics import estimate_cost
 from decentral.results.analysis.target_levels import tabulate_level_times
 from decentral.results.plots.labels import escape_mathtext
 from decentral.results.plots.learning_curves import (
     assign_curve_styles,
 )
+from decentral.results.plots.scenario_grid import open_report_grid
 from decentral.results.plots.style import (
     GRAY,
+    ArmStyle,
     add_arm_legend,
     assign_row_styles,
     evaluation_split,
@@ -104,26 +107,45 @@ def plot_time_to_each_target(run: Run) -> Figure | None:
     target = target_times.find_target(run)
     if target is None or table["level"].nunique() < 2 or not table["mid"].any():
         return None
+    x_label = f"target for the {metric_label(run)}"
+    if list_scenarios(run):
+        with open_report_grid(run) as grid:
+            longest = 0.0
+            for axes, style, rows in grid.iterate_curves(table):
+                _draw_level_times(axes, run, rows, style)
+                longest = max(longest, rows["mid"].max())
+            _set_up_level_axes(grid.figure, run, target.value, longest or table["mid"].max())
+            return grid.finish(x_label, time_label(run))
     figure, (axes,) = new_figure()
     arms = set(table["arm"])
     styles = {arm: style for arm, style in assign_curve_styles(run).items() if arm in arms}
     rows_by_arm = RowGroups(table, "arm")
     for arm, style in styles.items():
-        rows = rows_by_arm[arm]
-        levels = rows["level"] * metric_scale(run)
-        if style.thin:
-            axes.plot(levels, rows["mid"], color=style.color, alpha=0.45, linewidth=0.7)
-            continue
-        markers: Any = {"marker": style.marker, "markevery": style.space_markers(len(rows)), "markersize": 4}
-        axes.plot(levels, rows["mid"], color=style.color, zorder=style.zorder, **markers)
-        axes.fill_between(levels, rows["low"], rows["high"], color=style.color, alpha=0.09, linewidth=0)
-    axes.set(xlabel=f"target for the {metric_label(run)}", ylabel=time_label(run))
-    axes.set_ylim(0.0, 1.05 * table["mid"].max())
-    axes.axvline(target.value * metric_scale(run), color=GRAY, linewidth=0.9, linestyle=(0, (1, 1.5)))
-    if not run.metric.higher_is_better:
-        axes.invert_xaxis()
+        _draw_level_times(axes, run, rows_by_arm[arm], style)
+    axes.set(xlabel=x_label, ylabel=time_label(run))
+    _set_up_level_axes(figure, run, target.value, table["mid"].max())
     add_arm_legend(figure, list(styles.values()))
     return figure
+
+
+def _draw_level_times(axes: Axes, run: Run, rows: pd.DataFrame, style: ArmStyle) -> None:
+    """Draw one arm's ``rows`` of ``tabulate_level_times``."""
+    levels = rows["level"] * metric_scale(run)
+    if style.thin:
+        axes.plot(levels, rows["mid"], color=style.color, alpha=0.45, linewidth=0.7)
+        return
+    markers: Any = {"marker": style.marker, "markevery": style.space_markers(len(rows)), "markersize": 4}
+    axes.plot(levels, rows["mid"], color=style.color, zorder=style.zorder, **markers)
+    axes.fill_between(levels, rows["low"], rows["high"], color=style.color, alpha=0.09, linewidth=0)
+
+
+def _set_up_level_axes(figure: Figure, run: Run, target: float, longest_s: float) -> None:
+    """Mark the ``target`` in each panel, and set the shared axes so that harder targets are to the right."""
+    for axes in figure.axes:
+        axes.axvline(target * metric_scale(run), color=GRAY, linewidth=0.9, linestyle=(0, (1, 1.5)))
+    figure.axes[0].set_ylim(0.0, 1.05 * longest_s)
+    if not run.metric.higher_is_better:
+        figure.axes[0].invert_xaxis()
 
 
 def _draw_boxed_text(axes: Axes, text: str, position: tuple[float, float]) -> None:

@@ -115,6 +115,7 @@ class Job:
             never changed its model.
         cut_short: whether the time limit has ended a computation or a pause of a node.
         overran: whether a node ran past the time limit in emulated time, as it could up to version 0.6.0.
+        metric: the primary metric that the job's logs name, if any.
     """
 
     arm: str
@@ -143,6 +144,7 @@ class Job:
     overran: bool = False
     presences: tuple[tuple[int, Membership], ...] = ()
     is_unscored: bool = False
+    metric: Metric | None = None
 
     @property
     def living(self) -> int:

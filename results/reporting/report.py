@@ -35,20 +35,18 @@ from decentral.results.analysis.compare import (
     is_comparable,
     order_arms,
 )
-from decentral.results.analysis.counted_nodes import describe_counted_nodes
 from decentral.results.analysis.fairness import list_warnings
 from decentral.results.analysis.local_evaluation import describe_local_evaluation, list_local_arms
-from decentral.results.analysis.metrics import LEAKAGE, select_final_rows
+from decentral.results.analysis.metrics import LEAKAGE
 from decentral.results.analysis.own_evaluation import describe_own_evaluation
-from decentral.results.analysis.quantities import DASH, MINUS, build_difference_quantity
+from decentral.results.analysis.quantities import MINUS, build_difference_quantity
 from decentral.results.analysis.servers import describe_server_model, describe_server_traffic
 from decentral.results.analysis.statistics import MIN_SEEDS_FOR_CI
 from decentral.results.analysis.winners import find_winning_cells, name_rivals
-from decentral.results.plots.figures import Plot, explain_curves, list_recorded_plots, plots
+from decentral.results.plots.figures import Plot, explain_curves, explain_panels, list_recorded_plots, plots
 from decentral.results.plots.style import (
     Format,
     encode_figure,
-    evaluation_split,
     ignore_user_settings,
     new_figure,
 )
@@ -71,6 +69,7 @@ from decentral.results.reporting.headline import (
     explain_headline,
     summarize_for_terminal,
 )
+from decentral.results.reporting.setup_facts import build_scenario_table, list_facts
 from decentral.results.reporting.tables import Cell, Table, build_comparison_table, table_from_rows
 from decentral.system import CAN_FORK, count_cores
 
@@ -249,7 +248,9 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         assumptions=describe_network_assumptions(run),
         sampling_error=tables.describe_sampling_error(run),
         reading=explain_curves(run),
+        panels=explain_panels(run),
         facts=list_facts(run),
+        scenarios=build_scenario_table(run),
         banner=build_banner(run),
         sweep=sweep_tables.build_sweep_section(run) if is_sweep and not run.is_untrained else None,
         tuning=sweep_tables.build_tuning_section(run),
@@ -320,48 +321,6 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
         provenance=setup_tables.list_provenance(run),
         figures=[(drawn, base64.b64encode(svg).decode()) for drawn, svg in figures],
     )
-
-
-def list_facts(run: Run) -> list[tuple[str, str]]:
-    """Return the run's basic facts, such as its arms, seeds, nodes, metric and clock, as (label, text)."""
-    nodes = sorted({(job.nodes, len(job.adversaries)) for job in run.jobs if job.nodes})
-    seeds = sorted({job.seed for job in run.jobs})
-    directions = {True: "higher is better", False: "lower is better", None: "direction unknown"}
-    sizes = sorted(
-        {(job.parameters, job.model_bytes or 4 * job.parameters) for job in run.jobs if job.parameters}
-    )
-    train_sizes = sorted({sum(job.rows) for job in run.jobs if len(job.rows) == job.nodes})
-    finals = select_final_rows(run.evaluations)
-    test_sizes = sorted(set(finals["samples"].dropna()))
-    test_size_text = ", ".join(f"{count:,.0f}" for count in test_sizes)
-    if list_local_arms(run) and test_sizes[1:]:
-        test_size_text = f"{test_sizes[0]:,.0f} to {test_sizes[-1]:,.0f} per node"
-    datasets = dict.fromkeys(str(arm["data"]["name"]) for arm in run.settings.values() if "data" in arm)
-    partitions = [arm.get("data", {}).get("partition") for arm in run.settings.values()]
-    partition_texts = dict.fromkeys(
-        setup_tables.describe_component(partition) for partition in partitions if partition
-    )
-    entries = [
-        ("arms", str(len(run.arms))),
-        ("seeds", ", ".join(map(str, seeds)) or DASH),
-        (
-            "nodes",
-            ", ".join(f"{n}{f' ({n - adversaries} honest)' * (adversaries > 0)}" for n, adversaries in nodes)
-            or DASH,
-        ),
-        ("counted nodes", describe_counted_nodes(run)),
-        ("metric", f"{run.metric.title} ({directions[run.metric.higher_is_better]})"),
-        ("dataset", ", ".join(datasets)),
-        ("partition", "; ".join(partition_texts)),
-        ("training samples", ", ".join(f"{count:,}" for count in train_sizes if count)),
-        (f"{evaluation_split(run)} samples", test_size_text),
-        ("model", ", ".join(f"{count:,} parameters, {size / 1e6:.3g} MB" for count, size in sizes)),
-        ("graph", setup_tables.describe_topologies(run)),
-        ("spectral gap", str(run.manifest.get("spectral_gap") or "")),
-        ("clock", quantities.clock_name(run) or DASH),
-        *setup_tables.list_emulation_facts(run),
-    ]
-    return [(name, value) for name, value in entries if value]
 
 
 def list_problems(run: Run) -> list[Problem]:

@@ -7,8 +7,9 @@ headers of ``network.jsonl``.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from pathlib import PurePath
 from typing import Any
 
@@ -30,9 +31,11 @@ from decentral.results.analysis.quantities import (
     format_range,
     format_scaled,
 )
+from decentral.results.analysis.scenario_curves import list_scenarios
 from decentral.results.analysis.setting_words import format_setting
 from decentral.results.reading.code_versions import list_job_versions
 from decentral.results.reading.run_data import Run
+from decentral.results.reading.scenarios import map_base_arms
 
 _CONTENTION = {
     "uplink": "uplink: transfers share only the sender's upload bandwidth",
@@ -48,15 +51,32 @@ def build_emulation_table(run: Run) -> tuple[list[str], list[list[str]]]:
     """Return the headings and rows of the table of network and compute settings.
 
     Each setting has a row and each arm has a column. If all arms have the same settings, they share one
-    column.
+    column. So do the arms of a scenario.
     """
-    columns = {arm: _describe_emulation(run, arm) for arm in run.arms}
+    columns = _describe_emulations(run)
     names = list(dict.fromkeys(name for column in columns.values() for name in column))
     rows = [[name, *(column.get(name, DASH) for column in columns.values())] for name in names]
     rows = [row for row in rows if set(row[1:]) != {DASH}]
     if len(columns) > 1 and all(len(set(row[1:])) == 1 for row in rows):
         return ["setting", "all arms"], [row[:2] for row in rows]
+    merged = _merge_scenario_columns(run)
+    if merged:
+        columns = merged
+        rows = [[name, *(column.get(name, DASH) for column in columns.values())] for name, *_ in rows]
     return ["setting", *columns], rows
+
+
+def _merge_scenario_columns(run: Run) -> dict[str, dict[str, str]]:
+    """Return the emulation of each scenario by its heading, or that of its arms if they differ."""
+    by_arm = _describe_emulations(run)
+    columns = {}
+    for scenario in list_scenarios(run):
+        first = by_arm[scenario.arms[0]]
+        if all(by_arm[arm] == first for arm in scenario.arms):
+            columns[", ".join(scenario.assignments)] = first
+        else:
+            columns |= {arm: by_arm[arm] for arm in scenario.arms}
+    return columns
 
 
 def describe_component(component: Mapping[str, Any]) -> str:
@@ -82,13 +102,14 @@ def _describe_topology(settings: Mapping[str, Any]) -> str:
     return f"{recipients} random recipients" if recipients else ""
 
 
-def describe_topologies(run: Run) -> str:
-    """Return a description of the run's topologies, with the arms that use each one if they differ."""
-    arms: dict[str, list[str]] = {}
-    for name, settings in run.settings.items():
-        has_server = any(arm == name and "server" in each for (arm, _), each in run.network.headers.items())
-        default = "none" if has_server else "chosen by the algorithm"
-        arms.setdefault(_describe_topology(settings) or default, []).append(name)
+def describe_topologies(run: Run, among: Sequence[str] = ()) -> str:
+    """Describe the topologies of all arms or of those in ``among``, with their arms if they differ."""
+    servers = {arm for (arm, _), header in run.network.headers.items() if "server" in header}
+    bases = map_base_arms(run.resolved) if list_scenarios(run) else {}
+    arms: dict[str, dict[str, None]] = {}
+    for name in filter(run.settings.__contains__, among or run.settings):
+        default = "none" if name in servers else "chosen by the algorithm"
+        arms.setdefault(_describe_topology(run.settings[name]) or default, {})[bases.get(name, name)] = None
     if len(arms) > _MAX_LISTED_TOPOLOGIES:
         return "differs between arms"
     return "; ".join(
@@ -96,9 +117,9 @@ def describe_topologies(run: Run) -> str:
     )
 
 
-def list_emulation_facts(run: Run) -> list[tuple[str, str]]:
-    """Return the main network and compute settings as (label, text), noting any that differ between arms."""
-    columns = [_describe_emulation(run, arm) for arm in run.arms]
+def list_emulation_facts(run: Run, among: Sequence[str] = ()) -> list[tuple[str, str]]:
+    """Return the main network and compute settings of all arms, or of those in ``among``."""
+    columns = [_describe_emulations(run)[arm] for arm in among or run.arms]
     facts = []
     for name in (
         "network",
@@ -136,6 +157,12 @@ def describe_compute_time(settings: Mapping[str, Any]) -> str:
     if compute.get("jitter"):
         rule += f"; jitter \u00b1{100 * compute['jitter']:g} %"
     return str(rule)
+
+
+@lru_cache(maxsize=1)
+def _describe_emulations(run: Run) -> dict[str, dict[str, str]]:
+    """Return ``_describe_emulation`` for each arm."""
+    return {arm: _describe_emulation(run, arm) for arm in run.arms}
 
 
 def _describe_emulation(run: Run, arm: str) -> dict[str, str]:
