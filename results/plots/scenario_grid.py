@@ -9,10 +9,11 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 import matplotlib as mpl
+import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import LogLocator, MaxNLocator, NullLocator
+from matplotlib.ticker import FixedLocator, Locator, LogLocator, MaxNLocator, NullLocator
 
 from decentral.results.analysis.scenario_curves import Scenario, choose_curves, list_scenarios, shorten_keys
 from decentral.results.plots.labels import make_label, make_unique_labels, measure_text, wrap_text
@@ -37,7 +38,7 @@ _AXIS_INCHES = 0.5
 """The room for the label and the ticks of an axis."""
 _GAP_INCHES = 0.1
 _MIN_PANEL_INCHES = 0.75
-_MAX_PANEL_HEIGHT_INCHES = 2.2
+_MAX_ROW_INCHES, _MAX_SINGLE_ROW_INCHES = 1.6, 2.2
 _MIN_GRID_HEIGHT_INCHES = 1.55
 _SMALL_PANEL_INCHES = 1.7
 """Narrower panels get thinner lines and smaller markers."""
@@ -109,7 +110,7 @@ class ScenarioGrid:
             columns = min(count, most)
         else:
             columns = min(math.ceil(math.sqrt(count)), most)
-        while columns > 1:
+        while columns > 2:
             titles = _fit_titles(scenarios, self._measure_panel_width(columns), self._title_size)
             if max(map(len, titles.lines)) <= max(_MAX_TITLE_LINES, len(values[0])):
                 break
@@ -190,14 +191,15 @@ class ScenarioGrid:
             )
             if width < _SMALL_PANEL_INCHES:
                 _shrink_lines(panel.axes)
-        _set_x_ticks(self.panels[0].axes, width, integer=integer_x)
+        _set_x_ticks(self.panels[0].axes, width, self._title_size, integer=integer_x)
         for first, *_ in self._axes_by_metric.values():
             if first.get_yscale() == "linear":
                 first.yaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 2.5, 5, 10]))
         self._add_legend()
         rows = [titles[start : start + self._columns] for start in range(0, len(titles), self._columns)]
         title_inches = sum(max(map(len, row)) for row in rows) * _LINE_HEIGHT * self._title_size / 72
-        grid_inches = len(rows) * (min(width, _MAX_PANEL_HEIGHT_INCHES) + _GAP_INCHES)
+        tallest = _MAX_ROW_INCHES if rows[1:] else _MAX_SINGLE_ROW_INCHES
+        grid_inches = len(rows) * (min(width, tallest) + _GAP_INCHES)
         height = max(grid_inches, _MIN_GRID_HEIGHT_INCHES) + title_inches + _AXIS_INCHES
         self.figure.set_figheight(height + measure_legend_height(self.figure))
         self.figure.supxlabel(x_label, fontsize=self._font_size)
@@ -275,8 +277,9 @@ def _fit_titles(scenarios: Sequence[Scenario], inches: float, size: float) -> _T
 def _wrap_value(value: str, inches: float, size: float) -> str:
     """Return a swept value in several lines. A very long value keeps only its start and its end."""
     lines = wrap_text(value[:_MAX_VALUE_LENGTH], inches, size)
-    if len(lines) > _MAX_TITLE_LINES + 1 or len(value) > _MAX_VALUE_LENGTH:
-        lines = [*lines[:2], f"…{value[-len(lines[0]) :][2:]}"]
+    if len(lines) > _MAX_TITLE_LINES or len(value) > _MAX_VALUE_LENGTH:
+        tail_length = max(map(len, lines)) - 3  # There must be room for the ellipsis.
+        lines = [*lines[: _MAX_TITLE_LINES - 1], f"…{value[-tail_length:]}"]
     return "\n".join(lines)
 
 
@@ -286,16 +289,31 @@ def _shrink_lines(axes: Axes) -> None:
         line.set(linewidth=0.75 * line.get_linewidth(), markersize=3.6, markeredgewidth=0.3)
 
 
-def _set_x_ticks(axes: Axes, inches: float, *, integer: bool) -> None:
-    """Give an x axis of this width only as many ticks as have room for their labels."""
+def _set_x_ticks(axes: Axes, inches: float, size: float, *, integer: bool) -> None:
+    """Give an x axis of this width only as many ticks as have room for labels of ``size`` points."""
+    locators: list[Locator] = [
+        MaxNLocator(count, steps=[1, 2, 5, 10] if count > 3 else [1, 2, 3, 4, 5, 10], integer=integer)
+        for count in range(max(3, round(inches / 0.35)), 0, -1)
+    ]
     low, high = sorted(axes.get_xlim())
-    count = max(2, round(inches / 0.4))
     if axes.get_xscale() == "log":
-        decades = math.log10(high / low)
-        multiples = (1, 3) if 2 * decades <= count + 1 else (1,)
-        axes.xaxis.set_major_locator(LogLocator(subs=multiples, numticks=count + 2))
         axes.xaxis.set_minor_locator(NullLocator())
-    else:
-        steps = [1, 2, 5, 10] if count > 2 else [1, 2, 3, 4, 5, 10]
-        axes.xaxis.set_major_locator(MaxNLocator(count + 1, steps=steps, integer=integer))
+        locators = _list_log_locators(low, high) + locators
+    scale = axes.xaxis.get_transform()
+    start, end = scale.transform(np.array([low, high]))
+    for locator in locators:
+        axes.xaxis.set_major_locator(locator)
+        ticks = np.array([tick for tick in axes.xaxis.get_majorticklocs() if low <= tick <= high])
+        if len(ticks) < 2:
+            continue
+        distance = inches * np.diff(scale.transform(ticks)).min() / (end - start)
+        if max(measure_text(f"{tick:g}", size) for tick in ticks) + _GAP_INCHES / 2 <= distance:
+            break
     axes.xaxis.set_major_formatter("{x:g}")
+
+
+def _list_log_locators(low: float, high: float) -> list[Locator]:
+    """Return choices for the ticks of a logarithmic axis from ``low`` to ``high``, the densest first."""
+    powers = range(math.ceil(math.log10(low)), math.floor(math.log10(high)) + 1)
+    sparse = [FixedLocator([10.0**power for power in powers[::step]]) for step in range(1, len(powers))]
+    return [LogLocator(subs=(1, 2, 5), numticks=99), LogLocator(subs=(1, 3), numticks=99), *sparse]
