@@ -94,6 +94,7 @@ class ScenarioGrid:
         colors = {name: run.colors[arm] for arm, name in names.items() if arm in run.colors}
         ordered = dict.fromkeys(names[arm] for arm in run.arms if arm in names)
         self._styles = assign_styles(list(ordered), {**run.colors, **colors})
+        self._finished = {job.arm for job in run.jobs if job.complete}
         self._drawn: set[str] = set()
         self._not_finite: set[tuple[Axes, str]] = set()
 
@@ -147,7 +148,8 @@ class ScenarioGrid:
         """
         shown = [arm for panel in self.panels for arm in panel.lines]
         table = select_drawn_rows(self._run, table[table["arm"].isin(shown)])
-        ends = table.groupby("arm", observed=True)[x].max().to_dict()
+        finished_rows = table[table["arm"].isin(self._finished)]
+        ends = finished_rows.groupby("arm", observed=True)[x].max().to_dict()
         lengths = [max(ends.get(arm, 0) for arm in panel.lines) for panel in self.panels]
         lengths = [length for length in lengths if length > 0]
         if lengths and (log_x or max(lengths) > _LOG_AXIS_RATIO * min(lengths)):
@@ -212,12 +214,11 @@ class ScenarioGrid:
         notes = []
         if len(self._axes_by_metric) > 1 and panel.scenario.metric != self._run.metric:
             notes.append(make_label(panel.scenario.metric.title))
-        finished = {job.arm for job in self._run.jobs if job.complete}
         failed = {job.arm for job in self._run.jobs if job.state == "failed"}
         labels_by_state: dict[str, list[str]] = {}
         for arm, name in panel.lines.items():
             label = self._styles[name].label
-            if arm not in finished:
+            if arm not in self._finished:
                 labels_by_state.setdefault("failed" if arm in failed else "unfinished", []).append(label)
             elif (panel.axes, label) in self._not_finite:
                 labels_by_state.setdefault("not finite", []).append(label)

@@ -158,7 +158,9 @@ def plot_time_use(run: Run) -> Figure | None:
         names.append("")
         for is_slow, row in rows.iterrows():
             bars = axes.barh(len(names), row, 0.85, row.cumsum() - row, color=colors)
-            axes.bar_label(bars, [f"{x:.0f}" if x >= 4 else "" for x in row], label_type="center", fontsize=8)
+            texts = [f"{x:.0f}" if x >= 4 else "" for x in row]
+            # The labels lie inside the axes, and measuring them for the layout would take long.
+            axes.bar_label(bars, texts, label_type="center", fontsize=8, in_layout=False)
             names.append(("fast", "slow")[bool(is_slow)] if rows.index.any() else "all")
     for x, heading in ((113, "staleness\n(rounds)"), (137, "dropped\nmessages (%)")):
         axes.text(x, 0.3, heading, ha="center", va="bottom", fontsize=8)

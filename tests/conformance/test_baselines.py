@@ -30,7 +30,8 @@ from decentral.node import Node
 from decentral.nodes.fedavg import FedAvg
 from decentral.results.analysis.compare import summarize_jobs
 from decentral.results.reading.read import read_run
-from decentral.results.reporting.report import list_facts, render_report
+from decentral.results.reporting.report import render_report
+from decentral.results.reporting.setup_facts import list_facts
 from tests.support.asynchronous_arms import initial_models, star
 from tests.support.fleets import make_loopback_hosts
 from tests.support.harness import (

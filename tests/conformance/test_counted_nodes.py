@@ -18,7 +18,7 @@ from decentral.results.analysis.compare import collect_final_metrics, summarize_
 from decentral.results.analysis.metrics import aggregate_by_time, aggregate_evaluations
 from decentral.results.analysis.target_times import find_crossings, trace_mean_curves
 from decentral.results.reporting.headline import summarize_for_terminal
-from decentral.results.reporting.report import list_facts
+from decentral.results.reporting.setup_facts import list_facts
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from decentral.results.plots.figures import plots
 from decentral.results.plots.style import compute_limits
 from decentral.results.reading.read import read_run
 from decentral.results.reading.run_data import Run
-from decentral.results.reporting.report import list_facts
+from decentral.results.reporting.setup_facts import list_facts
 from decentral.results.reporting.setup_tables import list_provenance
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 

@@ -21,7 +21,8 @@ from decentral.results.plots.figures import plots
 from decentral.results.plots.style import encode_figure, find_shared_periods
 from decentral.results.reading.read import read_run
 from decentral.results.reporting.headline import build_headline, describe_traffic, summarize_for_terminal
-from decentral.results.reporting.report import list_facts, render_report, write_report
+from decentral.results.reporting.report import render_report, write_report
+from decentral.results.reporting.setup_facts import list_facts
 from tests.support.html_pages import Page
 from tests.support.synthetic_run import SyntheticArm, SyntheticRun
 
