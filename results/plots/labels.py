@@ -70,12 +70,17 @@ def measure_text(text: str, size: float) -> float:
     return float(points) / 72
 
 
+def fits_line(text: str, inches: float, size: float) -> bool:
+    """Return whether ``text`` is at most ``inches`` wide, and so short that ``make_label`` keeps it whole."""
+    return display_width(text) <= _MAX_WIDTH and measure_text(text, size) <= inches
+
+
 def wrap_text(text: str, inches: float, size: float) -> list[str]:
     """Split ``text`` into lines that are at most ``inches`` wide, in a font of ``size`` points."""
-    letters = int(len(text) * inches / (measure_text(text, size) or inches)) + 1
+    letters = min(len(text), _MAX_WIDTH) + 1
     while True:
         lines = textwrap.wrap(text, letters)
-        if letters == 1 or all(measure_text(line, size) <= inches for line in lines):
+        if letters == 1 or all(fits_line(line, inches, size) for line in lines):
             return lines
         letters -= 1
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -16,7 +16,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator, Locator, LogLocator, MaxNLocator, NullLocator
 
 from decentral.results.analysis.scenario_curves import Scenario, choose_curves, list_scenarios, shorten_keys
-from decentral.results.plots.labels import make_label, make_unique_labels, measure_text, wrap_text
+from decentral.results.plots.labels import fits_line, make_label, make_unique_labels, measure_text, wrap_text
 from decentral.results.plots.style import (
     REPORT_WIDTH_INCHES,
     ArmStyle,
@@ -259,20 +259,32 @@ def select_variants(run: Run, arms: Sequence[str]) -> Run:
 
 def _fit_titles(scenarios: Sequence[Scenario], inches: float, size: float) -> _Titles:
     """Return the most explicit titles that fit into a width of ``inches``, in a font of ``size`` points."""
-    keys = ", ".join(map(make_label, shorten_keys(list(scenarios[0].values))))
+
+    def fit(texts: Iterable[str]) -> bool:
+        return all(fits_line(text, inches, size) for text in texts)
+
     assignments = [scenario.assignments for scenario in scenarios]
+    one_line = [", ".join(each) for each in assignments]
+    if fit(one_line):
+        return _label_titles(one_line, "")
+    keys = shorten_keys(list(scenarios[0].values))
+    # Each key gets a line in every title. If its name has no room there, it moves to the heading.
+    unnamed = [index for index in range(len(keys)) if not fit(each[index] for each in assignments)]
     values = [list(scenario.values.values()) for scenario in scenarios]
-    choices = [
-        ([", ".join(each) for each in assignments], ""),
-        (["\n".join(each) for each in assignments], ""),
-    ]
-    if len(values[0]) > 1:
-        choices.append(([f"({', '.join(each)})" for each in values], f"Panels: ({keys})"))
-    for texts, heading in choices:
-        if all(measure_text(line, size) <= inches for text in texts for line in text.split("\n")):
-            return _Titles([title.split("\n") for title in make_unique_labels(texts)], heading)
-    texts = ["\n".join(_wrap_value(value, inches, size) for value in each) for each in values]
-    return _Titles([title.split("\n") for title in make_unique_labels(texts)], f"Panels: {keys}")
+    names = ", ".join(make_label(keys[index]) for index in unnamed)
+    tuples = [f"({', '.join(each)})" for each in values]
+    if len(unnamed) == len(keys) > 1 and fit(tuples):
+        return _label_titles(tuples, f"Panels: ({names})")
+    for lines, own_values in zip(assignments, values, strict=True):
+        for index in unnamed:
+            lines[index] = _wrap_value(own_values[index], inches, size)
+    heading = f"Panels: {names}" if unnamed else ""
+    return _label_titles(["\n".join(lines) for lines in assignments], heading)
+
+
+def _label_titles(texts: Sequence[str], heading: str) -> _Titles:
+    """Return ``texts`` as distinct titles that matplotlib draws literally."""
+    return _Titles([title.split("\n") for title in make_unique_labels(texts)], heading)
 
 
 def _wrap_value(value: str, inches: float, size: float) -> str:

@@ -486,7 +486,8 @@ def add_arm_legend(figure: Figure, styles: Sequence[ArmStyle], title: str = "", 
                 handles=handles, loc="outside upper left", ncols=columns, columnspacing=1.4, handlelength=2.2
             )
             if title:
-                legend.set_title(title, {"size": mpl.rcParams["legend.fontsize"]})
+                legend.set_title(title)
+                legend.get_title().set_fontsize(mpl.rcParams["legend.fontsize"])
                 legend.set_alignment("left")
             if columns <= 1 or _fits_width(legend, figure):
                 return

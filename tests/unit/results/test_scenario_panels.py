@@ -197,6 +197,15 @@ def test_large_reports_keep_the_main_curves_or_say_how_to_get_them(tmp_path, cou
     assert ("--scenario" in explain_panels(run)) == (not curves)
 
 
+def test_long_titles_are_split_and_keep_the_keys_that_fit(tmp_path):
+    sweep = {"nodes": [4, 6], "data.partition": ["iid", {"name": "dirichlet", "alpha": 0.3}]}
+    results = write_sweep(tmp_path, sweep, arms="A")
+    assert results.plot().figure.axes[1].get_title() == "nodes = 4\npartition = dirichlet, alpha 0.3"
+    narrow = results.plot(width="column").figure
+    assert narrow.axes[1].get_title() == "nodes = 4\ndirichlet, alpha 0.3"
+    assert narrow.legends[0].get_title().get_text() == "Panels: partition"
+
+
 def test_the_setup_gives_the_values_of_each_scenario(two):
     table = build_scenario_table(two.logs)
     assert table.headings == [KEY, "compute"]
