@@ -144,7 +144,7 @@ class Job:
     overran: bool = False
     presences: tuple[tuple[int, Membership], ...] = ()
     is_unscored: bool = False
-    metric: Metric | None = None
+    metric: Metric | None = field(default=None, compare=False)
 
     @property
     def living(self) -> int:
