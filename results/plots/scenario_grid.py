@@ -205,8 +205,12 @@ class ScenarioGrid:
         height = max(grid_inches, _MIN_GRID_HEIGHT_INCHES) + title_inches + _AXIS_INCHES
         self.figure.set_figheight(height + measure_legend_height(self.figure))
         self.figure.supxlabel(x_label, fontsize=self._font_size)
-        wrapped = "\n".join(wrap_text(y_label, height - _GAP_INCHES, self._font_size))
-        self.figure.supylabel(wrapped, fontsize=self._font_size, y=height / 2 / self.figure.get_figheight())
+        wrapped = "\n".join(wrap_text(y_label, height - title_inches - _GAP_INCHES, self._font_size))
+        if len(rows) == 1:
+            self.panels[0].axes.set_ylabel(wrapped)
+        else:
+            middle = height / 2 / self.figure.get_figheight()
+            self.figure.supylabel(wrapped, fontsize=self._font_size, y=middle)
         return self.figure
 
     def _list_notes(self, panel: ScenarioPanel, inches: float) -> list[str]:
