@@ -49,6 +49,7 @@ class AdPsgd:
     """
 
     synchronous: ClassVar[bool] = False
+    models_per_round_key: ClassVar[str] = "algorithm.exchanges"
     no_mix: ClassVar[str] = (
         "averages only two models at a time, so there is no majority to outvote an attacker"
     )

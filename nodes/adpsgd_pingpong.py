@@ -42,6 +42,7 @@ class AdPsgdPingPong:
     """
 
     synchronous: ClassVar[bool] = False
+    models_per_round_key: ClassVar[str] = "algorithm.pings"
     hints: ClassVar[Mapping[str, str]] = {"flush": 'use queue = "flush" or "backlog"'}
 
     local_steps: int

@@ -39,6 +39,7 @@ class Choco:
 
     kept_models: ClassVar[int] = 3
     synchronous: ClassVar[bool] = True
+    models_per_round_key: ClassVar[str] = "topology.degree"
     needs_matrix: ClassVar[MatrixKind] = "symmetric"
     no_mix: ClassVar[str] = "averages sums of compressed differences instead of models"
     static: ClassVar[bool] = True

@@ -54,6 +54,7 @@ class DivShare:
     """
 
     synchronous: ClassVar[bool] = False
+    models_per_round_key: ClassVar[str] = "algorithm.recipients"
     default_fragments: ClassVar[int] = 10
     static: ClassVar[bool] = True
     hints: ClassVar[Mapping[str, str]] = {

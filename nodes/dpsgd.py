@@ -32,6 +32,7 @@ class DPsgd:
     """
 
     synchronous: ClassVar[bool] = True
+    models_per_round_key: ClassVar[str] = "topology.degree"
     needs_matrix: ClassVar[MatrixKind] = "doubly stochastic"
     static: ClassVar[bool] = True
 

@@ -32,6 +32,7 @@ class EpidemicLearning:
     """
 
     synchronous: ClassVar[bool] = True
+    models_per_round_key: ClassVar[str] = "topology.degree"
 
     local_steps: int
     topology: Topology

@@ -34,6 +34,7 @@ class EpidemicTimeout:
     """
 
     synchronous: ClassVar[bool] = False
+    models_per_round_key: ClassVar[str] = "topology.degree"
 
     local_steps: int
     topology: Topology

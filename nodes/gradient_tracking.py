@@ -44,6 +44,7 @@ class GradientTracking:
 
     kept_models: ClassVar[int] = 7
     synchronous: ClassVar[bool] = True
+    models_per_round_key: ClassVar[str] = "topology.degree"
     needs_matrix: ClassVar[MatrixKind] = "symmetric"
     static: ClassVar[bool] = True
     volume: ClassVar[None] = None

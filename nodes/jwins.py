@@ -45,6 +45,7 @@ class Jwins:
 
     kept_models: ClassVar[int] = 6
     synchronous: ClassVar[bool] = True
+    models_per_round_key: ClassVar[str] = "topology.degree"
     needs_matrix: ClassVar[MatrixKind] = "doubly stochastic"
     no_mix: ClassVar[str] = (
         "sends only a part of each model and fills in the rest with the receiver's own values"

@@ -42,6 +42,7 @@ class Morph:
     """
 
     synchronous: ClassVar[bool] = True
+    models_per_round_key: ClassVar[str] = "topology.degree"
     static: ClassVar[bool] = True
     volume: ClassVar[None] = None
 

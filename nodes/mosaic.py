@@ -35,6 +35,7 @@ class Mosaic:
     """
 
     synchronous: ClassVar[bool] = True
+    models_per_round_key: ClassVar[str] = "topology.degree"
     default_fragments: ClassVar[int] = 16
     needs_matrix: ClassVar[MatrixKind] = "row-stochastic"
 

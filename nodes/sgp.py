@@ -43,6 +43,7 @@ class StochasticGradientPush:
 
     kept_models: ClassVar[int] = 2
     synchronous: ClassVar[bool] = True
+    models_per_round_key: ClassVar[str] = "topology.degree"
     needs_matrix: ClassVar[MatrixKind] = "column-stochastic"
     no_mix: ClassVar[str] = "weights each model by a push-sum weight that its sender reports"
     volume: ClassVar[None] = None

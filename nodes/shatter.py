@@ -43,6 +43,7 @@ class Shatter:
     """
 
     synchronous: ClassVar[bool] = True
+    models_per_round_key: ClassVar[str] = "topology.degree"
     default_fragments: ClassVar[int] = 16
     default_graph: ClassVar[str] = "vn_regular"
     no_mix: ClassVar[str] = "relays each chunk through a single node, which could falsify all copies of it"

@@ -48,6 +48,7 @@ class Swift:
 
     kept_models: ClassVar[int] = 3
     synchronous: ClassVar[bool] = False
+    models_per_round_key: ClassVar[str] = "topology.degree"
     static: ClassVar[bool] = True
     hints: ClassVar[Mapping[str, str]] = {
         "comm_set": "for the communication set C_s, set train.local_steps to s + 1",

@@ -36,6 +36,7 @@ class SwiftPush:
     """
 
     synchronous: ClassVar[bool] = False
+    models_per_round_key: ClassVar[str] = "algorithm.recipients"
     hints: ClassVar[Mapping[str, str]] = {"flush": 'use queue = "flush" or "backlog"'}
 
     local_steps: int

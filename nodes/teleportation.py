@@ -38,6 +38,7 @@ class Teleportation:
     """
 
     synchronous: ClassVar[bool] = True
+    models_per_round_key: ClassVar[str] = "topology.degree"
     no_mix: ClassVar[str] = (
         "passes each model on through a single node, so there is no majority to outvote an attacker"
     )

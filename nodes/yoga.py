@@ -44,6 +44,7 @@ class Yoga:
     """
 
     synchronous: ClassVar[bool] = True
+    models_per_round_key: ClassVar[str] = "topology.degree"
     needs_matrix: ClassVar[MatrixKind] = "doubly stochastic"
     no_mix: ClassVar[str] = "requests different layers from each neighbor"
     static: ClassVar[bool] = True

@@ -119,6 +119,7 @@ class ResolvedRecord(TypedDict, total=False):
     arms: list[dict[str, Any]]
     sweep: dict[str, Any]
     tune: dict[str, Any] | None
+    tuned: dict[str, Any]
     variants: dict[str, dict[str, Any]]
     by_mean_rank: bool
     ignored_topologies: dict[str, str]

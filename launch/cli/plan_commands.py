@@ -34,7 +34,7 @@ _MAX_CHECKED_JOBS = 300
 
 @handle_errors()
 @with_run_options(
-    *("experiment", "overrides", "seeds", "arms", "scale"),
+    *("experiment", "overrides", "seeds", "arms", "tune", "scale"),
     *("executor", *HOST_OPTIONS, "spread", "cores", "memory"),
 )
 def validate(*, context: typer.Context, **_: Any) -> None:
@@ -58,6 +58,7 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
     from decentral.launch.plan.advice.fairness import describe_unequal_jobs
     from decentral.launch.plan.advice.idle_cores import suggest_threads
     from decentral.launch.plan.advice.notes import collect_notes, target_note
+    from decentral.launch.plan.advice.tuning_plan import describe_tuning
     from decentral.launch.plan.checks.data_checks import check_with_data
     from decentral.launch.plan.checks.mixing_matrices import describe_spectral_gaps
     from decentral.launch.plan.checks.new_algorithms import check_new_algorithms
@@ -110,6 +111,8 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         echo(f"{line}.")
     engines = choose_engines(study.jobs)
     for line in describe_engines(study.jobs, engines):
+        echo(line)
+    for line in describe_tuning(study):
         echo(line)
     echo(describe_processes(study, executor, all_seeds=not params.get("part")))
     study = replace(study, jobs=measure_footprints(study.jobs, engines))

@@ -40,6 +40,8 @@ class AlgorithmTraits:
         needs_matrix: the kind of mixing matrix that a built-in algorithm takes from its graph, if any.
         volume: returns the number of models that a node enqueues per round, given n.
         volume_every: the setting that holds the period of ``volume``, if the algorithm sends on a timer.
+        models_per_round_key: the key that sets how many models a node sends per round, such as
+            ``"topology.degree"`` or ``"algorithm.recipients"``. ``--tune`` searches its values.
         irregular_traffic: whether ``volume`` is None, so that the traffic does not follow from the graph.
         kept_models: the memory that a node needs beyond plain averaging, in models.
         only_reads_messages: whether the algorithm never writes to a message, and so needs no copies. All
@@ -75,6 +77,7 @@ class AlgorithmTraits:
 
     volume: Callable[[int], float] | None = None
     volume_every: str | None = None
+    models_per_round_key: str | None = None
     irregular_traffic: bool = False
     kept_models: int = 0
     only_reads_messages: bool = False

@@ -37,7 +37,7 @@ from decentral.launch.experiment.limits import (
     load_toml,
 )
 from decentral.launch.experiment.missing_keys import describe_missing_keys, find_missing_keys
-from decentral.launch.experiment.precedence import ArmSettings, Layer, Origin, resolve_arm
+from decentral.launch.experiment.precedence import ArmSettings, Layer, resolve_arm
 from decentral.launch.experiment.schema import (
     COMPUTE_TIME_KEYS,
     MAX_NAME_LENGTH,
@@ -46,9 +46,10 @@ from decentral.launch.experiment.schema import (
     ArmHeader,
     Draft,
     Header,
+    Origin,
     split_sweep_keys,
-    to_hashable,
 )
+from decentral.launch.experiment.sweep_union import find_overlaps, unite_sweeps
 from decentral.launch.experiment.tables import (
     COMPONENT_TABLES,
     Table,
@@ -94,6 +95,7 @@ class Override:
 
     table: Table
     arm: str | None = None
+    origin: Origin = "option"
 
 
 def parse_override(text: str) -> Override:
@@ -263,7 +265,7 @@ def _collect_fields(model: type[BaseModel], path: str) -> dict[str, FieldInfo]:
     fields = {}
     for name, field in model.model_fields.items():
         if name != "settings":
-            fields[format_key_path(path, name)] = field
+            fields[format_key_path(path, field.alias or name)] = field
             for inner in (field.annotation, *get_args(field.annotation)):
                 if isinstance(inner, type) and issubclass(inner, BaseModel):
                     fields |= _collect_fields(inner, format_key_path(path, name))
@@ -355,6 +357,7 @@ def read_experiment(
     *,
     small: bool = False,
     source: str | None = None,
+    only: Sequence[str] = (),
 ) -> Draft:
     """Read and validate an experiment file.
 
@@ -369,6 +372,7 @@ def read_experiment(
         small: whether to apply the file's ``[small]`` table, which scales the experiment down. It is applied
             before all other overrides.
         source: TOML text to use instead of reading the file. Error messages still refer to it as ``path``.
+        only: the names of arms or of their variants. If any arm has one of them, the others are left out.
 
     Raises:
         ConfigError: the file is missing or is not TOML, or a setting or override is invalid. The error lists
@@ -383,7 +387,7 @@ def read_experiment(
         if not scaled:
             advice = "add that table, or change individual keys with --set"
             problems.append(format_problem("--scale", "small", f"{path} has no [small] table", advice))
-        changes += [Override(table) for table in scaled if isinstance(table, dict)]
+        changes += [Override(table, origin="small") for table in scaled if isinstance(table, dict)]
     for text in overrides:
         try:
             changes.append(parse_override(text))
@@ -392,7 +396,7 @@ def read_experiment(
     if seeds is not None:
         check_job_count("seeds", seeds[:30], 1, len(seeds))
         changes.append(Override({"seeds": list(seeds)}))
-    return _build_draft(files, changes, problems, source, path.stem)
+    return _build_draft(files, changes, problems, source, path.stem, only)
 
 
 def _list_files(document: Table) -> list[Table]:
@@ -465,7 +469,12 @@ def parse_config_text(label: str, path: Path, text: str) -> Table:
 
 
 def _build_draft(
-    files: Sequence[Table], changes: list[Override], problems: list[str], source: str, default_name: str
+    files: Sequence[Table],
+    changes: list[Override],
+    problems: list[str],
+    source: str,
+    default_name: str,
+    only: Sequence[str],
 ) -> Draft:
     """Turn the parsed ``files`` and the options in ``changes`` into validated arms.
 
@@ -486,10 +495,11 @@ def _build_draft(
     key, value = ("seeds", seeds) if len(seeds) > len(arm_tables) else ("arm", arm_tables)
     check_job_count(key, value, len(arm_tables), len(seeds))
     problems += _find_unknown_arms(arm_tables, changes)
-    resolved = _resolve_arms(files, arm_tables, changes, problems)
+    selected = [table for table in arm_tables if _is_named(table["name"], only)] or arm_tables
+    resolved = _resolve_arms(files, selected, changes, problems)
     sweeps = [each.grids for each in resolved]
-    _unite_sweeps(sweeps, problems)
-    swept = _unite_varied_entries(sweeps)
+    problems += [problem for sweep in sweeps for problem in find_overlaps(sweep)]
+    swept = unite_sweeps(sweeps)
     first_tables = [each.build_table(_first_sweep_values(each.grids)) for each in resolved]
     missing = find_missing_keys(first_tables)
     arms: list[Arm] = []
@@ -509,7 +519,8 @@ def _build_draft(
         error.arms, error.sweep = first_tables, swept
         raise error
     return Draft(
-        **header.model_dump(exclude={"sweep"}),
+        **header.model_dump(exclude={"sweep", "tune"}),
+        tune=header.tune,
         sweep=swept,
         arms=tuple(arms),
         source=source,
@@ -519,7 +530,14 @@ def _build_draft(
         sweeps=tuple(sweeps),
         own_entries=tuple(each.own_entries for each in resolved),
         graph_origins={arm.name: each.graph_origin for arm, each in zip(arms, resolved, strict=True)},
+        origins={arm.name: each.origins for arm, each in zip(arms, resolved, strict=True)},
+        is_partial=len(selected) < len(arm_tables),
     )
+
+
+def _is_named(arm: object, names: Sequence[str]) -> bool:
+    """Return whether one of the ``names`` is that of ``arm``, or of a variant such as ``EL lr=0.1``."""
+    return any(name == arm or (name.startswith(f"{arm} ") and "=" in name) for name in names)
 
 
 def _resolve_arms(
@@ -535,7 +553,7 @@ def _resolve_arms(
     tops = [*(_read_layer(file, "like", problems) for file in inherited), _read_layer(own, "file", problems)]
     last_sweep = max((index for index, file in enumerate(files) if "sweep" in file), default=0)
     tops[:last_sweep] = [replace(layer, grids={}) for layer in tops[:last_sweep]]
-    options = [_read_layer(change.table, "option", problems) for change in changes if change.arm is None]
+    options = [_read_layer(change.table, change.origin, problems) for change in changes if change.arm is None]
     origin: Origin = "arm" if "arm" in own or not inherited else "inherited arm"
     resolved = []
     for table in arm_tables:
@@ -623,38 +641,6 @@ def _flatten_sweep(table: Table) -> Any:
     return dict(flatten(sweep)) if isinstance(sweep, Mapping) else sweep
 
 
-def select_varied_entries(sweep: Table) -> Table:
-    """Return the entries of an arm's ``sweep`` with several values. The others hold the arm at one value."""
-    return {line: rows for line, rows in sweep.items() if len(rows) > 1}
-
-
-def _unite_varied_entries(sweeps: Sequence[Table]) -> Table:
-    """Return the entries that any arm varies, including the values at which other arms are held."""
-    varied = _unite_sweeps([*map(select_varied_entries, sweeps)], [])
-    entries = [(line, rows) for sweep in sweeps for line, rows in sweep.items() if line in varied]
-    outside = [{line: rows} for line, rows in entries if rows[0] not in varied[line]]
-    return _unite_sweeps([varied, *outside], [])
-
-
-def _unite_sweeps(sweeps: Sequence[Table], problems: list[str]) -> Table:
-    """Return a sweep with the values of all ``sweeps``. Numbers from different lists are sorted."""
-    union: Table = {}
-    for sweep in sweeps:
-        for line, values in sweep.items():
-            if union.setdefault(line, values) != values:
-                distinct = list({to_hashable(value): value for value in (*union[line], *values)}.values())
-                is_numeric = all(isinstance(value, int | float) for value in distinct)
-                union[line] = sorted(distinct) if is_numeric else distinct
-    first_lines: dict[str, str] = {}
-    for line, values in union.items():
-        for key in split_sweep_keys(line):
-            if first_lines.setdefault(key, line) != line:
-                expectation = f'{key} is also swept as "{first_lines[key]}"'
-                advice = "write these keys in the same way in every sweep"
-                problems.append(format_problem(format_key_path("sweep", line), values, expectation, advice))
-    return union
-
-
 def _first_sweep_values(sweep: Mapping[str, Any]) -> Table:
     """Return a table that sets each key in ``[sweep]`` to its first listed value.
 
@@ -725,6 +711,30 @@ def validate_arm(table: Table) -> tuple[Arm | None, list[str]]:
     """Validate an arm's table and return ``(arm, [])``, or ``(None, problems)`` if it is invalid."""
     arm, problems = validate_table(Arm, table, known=Header.model_fields.keys() | {"arm"})
     return arm, [f"arm.{text}" if Problem.of(text).key == "name" else text for text in problems]
+
+
+def change_arm(arm: Arm, values: Mapping[str, Any]) -> Arm:
+    """Return ``arm`` with the ``values`` of some dotted keys, as if its table had them.
+
+    Raises:
+        ConfigError: the result is invalid.
+    """
+    table = {name: getattr(arm, name) for name in arm.model_fields_set}
+    touched = {key.partition(".")[0] for key in values}
+    table |= {name: _to_written_value(table[name]) for name in touched & table.keys()}
+    changed, problems = validate_arm(merge_dotted(table, values))
+    if changed is None:
+        raise ConfigError(problems)
+    return changed
+
+
+def _to_written_value(value: Any) -> Any:
+    """Return validated settings as a table with the keys that were set, and any other value as it is."""
+    if not isinstance(value, BaseModel):
+        return value
+    table = {name: _to_written_value(item) for name, item in value if name in value.model_fields_set}
+    settings = table.pop("settings", {})
+    return table | settings
 
 
 def find_duplicate_names(arms: Sequence[Arm]) -> list[str]:

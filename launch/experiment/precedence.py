@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import Any
 
 from decentral.errors import ConfigError, format_key_path, format_problem
-from decentral.launch.experiment.schema import GraphOrigin, split_sweep_keys
+from decentral.launch.experiment.schema import GraphOrigin, Origin, split_sweep_keys
 from decentral.launch.experiment.tables import (
     Table,
     expand_shorthand,
@@ -21,8 +21,6 @@ from decentral.launch.experiment.tables import (
     merge_dotted,
     merge_tables,
 )
-
-Origin = Literal["like", "file", "inherited arm", "arm", "option", "arm option"]
 
 
 @dataclass(frozen=True)
@@ -65,6 +63,7 @@ class ArmSettings:
         grids: the entries of the arm's sweep. An entry with one row holds the arm at that row.
         own_entries: the entries that only this arm has been given.
         graph_origin: where the arm's graph comes from.
+        origins: where each single value comes from, by its dotted key.
         problems: the values that contradict a grid, or that an inherited arm hides.
     """
 
@@ -72,6 +71,7 @@ class ArmSettings:
     grids: Table = field(default_factory=dict)
     own_entries: tuple[str, ...] = ()
     graph_origin: GraphOrigin = "file"
+    origins: dict[str, Origin] = field(default_factory=dict)
     problems: tuple[str, ...] = ()
 
     def build_table(self, values: Table) -> Table:
@@ -117,7 +117,20 @@ def _apply(settings: ArmSettings, layer: Layer) -> ArmSettings:
     if layer.is_for_one_arm:
         own_entries += layer.grids
     graph_origin = _find_graph_origin(settings.graph_origin, layer)
-    return ArmSettings(table, grids, tuple(own_entries), graph_origin, tuple(problems))
+    origins = _find_origins(settings.origins, layer)
+    return ArmSettings(table, grids, tuple(own_entries), graph_origin, origins, tuple(problems))
+
+
+def _find_origins(before: Mapping[str, Origin], layer: Layer) -> dict[str, Origin]:
+    """Return where the single values come from after ``layer``. A grid with one row counts as values."""
+    origins = {**before, **{key: layer.origin for key, _ in list_values(layer.values)}}
+    for line, rows in layer.grids.items():
+        for key in split_sweep_keys(line):
+            if len(rows) == 1:
+                origins[key] = layer.origin
+            else:
+                origins.pop(key, None)
+    return origins
 
 
 def _is_replaced(line: str, layer: Layer) -> bool:

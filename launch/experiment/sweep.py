@@ -18,7 +18,7 @@ from decentral.errors import (
     suggest_choice,
 )
 from decentral.launch.experiment import registry
-from decentral.launch.experiment.document import find_duplicate_names, select_varied_entries, validate_arm
+from decentral.launch.experiment.document import find_duplicate_names, validate_arm
 from decentral.launch.experiment.limits import check_job_count
 from decentral.launch.experiment.schema import (
     COMPONENT_KEYS,
@@ -35,12 +35,16 @@ from decentral.launch.experiment.schema import (
     to_hashable,
 )
 from decentral.launch.experiment.shared_graph import apply_default_graph
+from decentral.launch.experiment.sweep_union import select_varied_entries
 from decentral.launch.experiment.tables import merge_dotted
 from decentral.notes import Note
-from decentral.results.reading.scenarios import is_scenario
+from decentral.results.reading.scenarios import is_scenario, split_values
 
 _MAX_LIST_IN_NAME = 30
 """The most characters that a list with a value per node may take in the name of an arm."""
+TUNING_VALIDATION = 0.1
+"""The fraction of the training samples that tuning jobs hold out if ``data.validation`` is not set."""
+SKIPPED_TUNING = Note("[tune] is skipped, because your values leave no hyperparameters to choose")
 
 
 def expand_draft(draft: Draft) -> Experiment:
@@ -50,29 +54,23 @@ def expand_draft(draft: Draft) -> Experiment:
     if the arm's algorithm has a setting X, and ``fragments`` applies only if the algorithm sends fragments.
 
     The arms still have the topology that the file gives them, whether or not they use it. The user's modules
-    must already be importable.
+    must already be importable. With ``[tune]``, every arm is recorded as a variant.
 
     Raises:
         ConfigError: no arm uses a swept key, a swept value makes an arm invalid, or ``[tune]`` cannot be
             carried out.
     """
     remarks = []
-    if draft.tune is not None and _holds_all_tuned_values(draft):
+    if draft.tune is not None and not draft.tune.is_search and _holds_all_tuned_values(draft):
         draft = draft.model_copy(update={"tune": None})
-        note = Note("[tune] is skipped, because your values leave no hyperparameters to choose")
-        remarks.append((note, frozenset(arm.name for arm in draft.arms)))
-    if not draft.sweep and draft.tune is not None:
-        advice = 'add for example [sweep] with "train.lr" = [0.01, 0.05, 0.1]'
-        tune_table = draft.tune.model_dump()
-        raise ConfigError(
-            format_problem("tune", tune_table, "there is no [sweep] with values to choose from", advice)
-        )
-    arms, variants = _expand_sweep(draft) if any(draft.sweeps) else (draft.arms, {})
+        remarks.append((SKIPPED_TUNING, frozenset(arm.name for arm in draft.arms)))
+    is_tuned = draft.tune is not None
+    arms, variants = _expand_sweep(draft) if any(draft.sweeps) or is_tuned else (draft.arms, {})
     return Experiment(
         **{name: getattr(draft, name) for name in Header.model_fields},
         arms=arms,
         source=draft.source,
-        variants=variants if draft.sweep else {},
+        variants=variants if draft.sweep or is_tuned else {},
         remarks=tuple(remarks),
     )
 
@@ -139,12 +137,17 @@ def tuning_experiment(experiment: Experiment) -> Experiment:
     def make_candidate(arm: Arm) -> Arm:
         evaluate = arm.evaluate.model_copy(update={"split": "validation"})
         run = arm.run.model_copy(update={"stop_at_target": stops})
-        return arm.model_copy(update={"evaluate": evaluate, "run": run})
+        data = arm.data.model_copy(update={"validation": arm.data.validation or TUNING_VALIDATION})
+        return arm.model_copy(update={"evaluate": evaluate, "run": run, "data": data})
 
-    arms = tuple(make_candidate(arm) for arm in experiment.arms if counts[final_names[arm.name]] > 1)
+    def is_tried(arm: Arm) -> bool:
+        record = experiment.variants[arm.name].tuning
+        return counts[final_names[arm.name]] > 1 and (record is None or record.is_tried)
+
+    arms = tuple(map(make_candidate, filter(is_tried, experiment.arms)))
     by_mean_rank = not experiment.tune.per_scenario and bool(select_scenario_entries(experiment))
     changes = {"arms": arms, "seeds": experiment.tune.seeds, "tune": None, "by_mean_rank": by_mean_rank}
-    return experiment.model_copy(update=changes)
+    return experiment.model_copy(update=changes | {"tuned": experiment.tune})
 
 
 def select_scenario_entries(experiment: Experiment) -> dict[str, Any]:
@@ -154,12 +157,20 @@ def select_scenario_entries(experiment: Experiment) -> dict[str, Any]:
 
 def name_tuned_arms(experiment: Experiment) -> dict[str, str]:
     """Return the name that each variant gets if the tuning chooses it. Variants with one name are rivals."""
-    kept_keys = {key for line in select_scenario_entries(experiment) for key in split_sweep_keys(line)}
     names = {}
     for name, variant in experiment.variants.items():
-        scenario = {key: value for key, value in variant.values.items() if key in kept_keys}
+        scenario = split_values(experiment.sweep, variant.values).scenario
         names[name] = name_variant(variant.arm, scenario, experiment.sweep)
     return names
+
+
+def group_candidates(experiment: Experiment) -> list[list[Arm]]:
+    """Return the candidates of each arm of the file in each scenario. A tuning chooses one of each list."""
+    final_names = name_tuned_arms(experiment)
+    groups: dict[str, list[Arm]] = {}
+    for arm in experiment.arms:
+        groups.setdefault(final_names[arm.name], []).append(arm)
+    return list(groups.values())
 
 
 def _grid(arm: Arm, sweep: Mapping[str, Any]) -> list[list[dict[str, Any]]]:
@@ -227,7 +238,7 @@ def _find_unused_keys(draft: Draft) -> Iterator[str]:
                     "this key applies to the whole experiment, so it cannot be swept",
                     advice,
                 )
-            elif not any(_applies_to(arm, key, line, values) for arm in draft.arms):
+            elif not draft.is_partial and not any(_applies_to(arm, key, line, values) for arm in draft.arms):
                 similar_keys = [each for each in known if each.partition(".")[0] == key.partition(".")[0]]
                 advice = (
                     suggest_choice(key, similar_keys)
@@ -255,9 +266,6 @@ def _find_tuning_problems(draft: Draft) -> Iterator[str]:
         expectation = f"seeds {', '.join(map(str, shared_seeds))} are also seeds of the experiment"
         advice = "tune with different seeds, such as 101, 102, 103"
         yield format_problem("tune.seeds", draft.tune.seeds, expectation, advice)
-    if all(map(is_scenario, draft.sweep)):
-        advice = 'remove [tune], or sweep a hyperparameter such as "train.lr"'
-        yield format_problem("sweep", draft.sweep, "the sweep has no hyperparameters to tune", advice)
     if draft.tune.criterion == "time_to_target" and draft.target is None:
         advice = "add for example target = 0.8 at the top of the file"
         yield format_problem("tune.criterion", draft.tune.criterion, "the experiment has no target", advice)
@@ -277,9 +285,9 @@ def _find_validation_problems(arm: Arm) -> Iterator[str]:
         yield format_problem(
             "train.mode", "none", "without training, [tune] has no metric to compare", "remove [tune]"
         )
-    elif arm.data.validation == 0:
+    elif arm.data.validation == 0 and "validation" in arm.data.model_fields_set:
         expectation = "tuning needs training samples that are held out for validation"
-        yield format_problem("data.validation", 0, expectation, "set for example data.validation = 0.1")
+        yield format_problem("data.validation", 0, expectation, "remove this key")
     if arm.evaluate.split == "validation":
         expectation = "tuning already uses the validation split, and the final jobs must use the test split"
         yield format_problem("evaluate.split", "validation", expectation, "remove this key")

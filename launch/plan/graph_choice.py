@@ -46,7 +46,7 @@ def assign_graphs(experiment: Experiment, draft: Draft) -> Experiment:
             return arm
         if _is_unclear(use, origin, uses):
             return remove_graph(arm)
-        is_mistake = not is_usable and use != "server" and draft.like is None
+        is_mistake = not is_usable and use != "server" and _has_all_arms(draft)
         return arm if use == "optional" or is_mistake else remove_graph(arm)
 
     return experiment.model_copy(update={"arms": tuple(map(assign, experiment.arms))})
@@ -67,6 +67,11 @@ def check_graph_choice(experiment: Experiment, draft: Draft) -> None:
             problems[key] = _describe_ambiguity(arm, base, use, draft).in_arm(f'arm "{base}"')
     if messages := [*problems.values(), *dict.fromkeys(_find_unused_settings(experiment, draft))]:
         raise ConfigError(messages)
+
+
+def _has_all_arms(draft: Draft) -> bool:
+    """Return whether ``draft`` has all the arms for which its top-level graph may be meant."""
+    return draft.like is None and not draft.is_partial
 
 
 def _list_uses(experiment: Experiment) -> set[GraphUse]:
@@ -134,6 +139,6 @@ def _find_unused_settings(experiment: Experiment, draft: Draft) -> Iterator[str]
         if draft.graph_origins[base] == "arm" and find_graph_use(arm.algorithm) != "required":
             problem = f"algorithm {format_toml_value(arm.algorithm.name)} has no default graph for these keys"
             yield format_problem("topology", arm.topology.settings, problem, advice).in_arm(f'arm "{base}"')
-        elif not is_needed and draft.like is None:
+        elif not is_needed and _has_all_arms(draft):
             problem = "these keys change the default graph, but no algorithm needs a graph"
             yield format_problem("topology", arm.topology.settings, problem, advice)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Container, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
 from pathlib import Path
 
 from decentral.errors import ConfigError, format_problem, format_toml_value, suggest_choice
+from decentral.installed import RUNS
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.document import InvalidDraft, read_experiment
 from decentral.launch.experiment.job_spec import JobSpec
@@ -23,6 +24,7 @@ from decentral.launch.experiment.sweep import (
 )
 from decentral.launch.experiment.tables import Table
 from decentral.launch.experiment.traffic import SAMPLED_NODES
+from decentral.launch.plan.checks.aggregation_checks import find_bypassed_rule
 from decentral.launch.plan.checks.departed_clients import check_departed_clients
 from decentral.launch.plan.checks.early_stop import find_stop_problems, with_stop_target, without_stopping
 from decentral.launch.plan.checks.idle_nodes import check_idle_nodes
@@ -46,9 +48,14 @@ from decentral.launch.plan.problems import (
 )
 from decentral.launch.plan.processors import check_matched_processors, fill_in_compute_times
 from decentral.launch.plan.servers import has_aggregating_server
+from decentral.launch.plan.tuning.candidates import draw_candidates
+from decentral.launch.plan.tuning.earlier_values import keep_earlier_values
+from decentral.launch.plan.tuning.fixed_settings import record_tuning
+from decentral.launch.plan.tuning.request import TuningRequest, read_request
 from decentral.launch.process.slow_steps import announce_if_slow
 from decentral.launch.run_folder.input_files import find_ambiguous_paths, read_input_files
 from decentral.launch.user_code.user_modules import attach_named_files, make_importable
+from decentral.results.reading.scenarios import split_values
 from decentral.training.interfaces import PartlyExchanged
 from decentral.training.optimization.optimizer_state import StateExchangingTask
 from decentral.training.optimization.optimizers import check_optimizer
@@ -94,9 +101,17 @@ class Study:
             if name not in known:
                 problem = "[tune] needs all variants" if name in bases else "the experiment has no such arm"
                 raise ConfigError(format_problem("arm", name, problem, suggest_choice(name, known)))
-        study = self._keep_arms({name for name, base in bases.items() if name in names or base in names})
-        # An arm with a single variant has nothing to tune.
-        return study if study.tuning is None or study.tuning.jobs else study.with_best_variants({})
+        return self.keep_variants({name for name, base in bases.items() if name in names or base in names})
+
+    def keep_variants(self, names: Container[str]) -> Study:
+        """Return the experiment with only the named variants. An arm that keeps one is no longer tuned."""
+        study = self._keep_arms(names)
+        if study.tuning is None:
+            return study
+        tried = {arm.name for arm in tuning_experiment(study.experiment).arms}
+        if not tried:
+            return study.with_best_variants({})
+        return replace(study, tuning=study.tuning._keep_arms(tried))
 
     def _keep_arms(self, names: Container[str]) -> Study:
         variants = {name: each for name, each in self.experiment.variants.items() if name in names}
@@ -106,8 +121,7 @@ class Study:
         # A sweep reuses jobs by default, even if it varies none of these arms.
         changes = {"arms": arms, "variants": variants, "sweep": sweep or self.experiment.sweep}
         jobs = tuple(job for job in self.jobs if job.arm.name in names)
-        tuning = None if self.tuning is None else self.tuning._keep_arms(names)
-        return Study(self.experiment.model_copy(update=changes), jobs, tuning)
+        return Study(self.experiment.model_copy(update=changes), jobs, self.tuning)
 
     def select_part(self, number: int, total: int) -> Study:
         """Return a copy with only some of the jobs, to split an experiment into several runs.
@@ -153,14 +167,19 @@ class Study:
         sweep has scenarios, the result keeps one variant per scenario, and is a sweep over these scenarios.
 
         Args:
-            best_variants: its values are the names of the best variants. An arm without an entry keeps its
-                first variant.
+            best_variants: its values are the names of the best variants. In a scenario without an entry, an
+                arm gets the values of its other scenarios, or else keeps its first variant.
         """
         experiment = self.experiment
         final_names = name_tuned_arms(experiment)
         best = {final_names[name]: name for name in best_variants.values()}
-        for name, final_name in final_names.items():
-            best.setdefault(final_name, name)
+        choices = {
+            name: (variant.arm, split_values(experiment.sweep, variant.values).hyperparameters)
+            for name, variant in experiment.variants.items()
+        }
+        chosen = [choices[name] for name in best.values()]
+        for name in sorted(final_names, key=lambda name: choices[name] not in chosen):
+            best.setdefault(final_names[name], name)
         selected = {name: final_name for name, final_name in final_names.items() if best[final_name] == name}
         jobs = tuple(
             job.with_arm_name(selected[job.arm.name]) for job in self.jobs if job.arm.name in selected
@@ -170,6 +189,7 @@ class Study:
             "variants": {final_name: experiment.variants[name] for name, final_name in selected.items()},
             "sweep": select_scenario_entries(experiment) or experiment.sweep,
             "tune": None,
+            "tuned": experiment.tune,
         }
         return Study(experiment.model_copy(update=changes), jobs)
 
@@ -186,17 +206,22 @@ def load_study_file(
     module_folder: Path | None = None,
     reimport: bool = False,
     max_jobs: int | None = None,
+    tune: bool = False,
+    out: Path = RUNS,
+    only: Sequence[str] = (),
 ) -> Study:
     """Load and validate an experiment file, and build its jobs.
 
     Args:
         path: the file, or the name of a built-in experiment.
-        overrides, seeds, small, source: see ``decentral.launch.experiment.document.read_experiment``.
+        overrides, seeds, small, source, only: see ``decentral.launch.experiment.document.read_experiment``.
         trained: if false, training is turned off in all arms, and no dataset is needed.
         module_folder: the folder of the user's modules. The default is the folder of the experiment file.
         reimport: whether to import the user's modules again even if they are unchanged, so that they read
             their data files again.
         max_jobs: see ``build_study``.
+        tune: whether to search the hyperparameters of every arm, as with ``--tune``.
+        out: the folder in which ``tune.from`` may name a run.
 
     Raises:
         ConfigError: the experiment is invalid. The error lists all problems at once.
@@ -204,7 +229,7 @@ def load_study_file(
     """
     folders = [module_folder or path.parent] if module_folder is not None or os.path.isfile(path) else []
     try:
-        draft = read_experiment(path, overrides, seeds, small=small, source=source)
+        draft = read_experiment(path, overrides, seeds, small=small, source=source, only=only)
     except InvalidDraft as error:
         problems: list[str] = [*error.problems]
         names = [component.name for arm in error.arms for component in extract_components(arm).values()]
@@ -214,7 +239,8 @@ def load_study_file(
         raise ConfigError(problems) from None
     make_importable(draft.arms, *folders, sweep=draft.sweep, reload=reimport)
     try:
-        return _plan_draft(draft, folders[0] if folders else Path(), trained, max_jobs)
+        folder = folders[0] if folders else Path()
+        return _plan_draft(read_request(draft, folder, out, has_flag=tune), folder, trained, max_jobs)
     except ConfigError as error:
         if further_problems := _find_further_problems(
             error, [arm.model_dump() for arm in draft.arms], draft.sweep, trained
@@ -223,7 +249,21 @@ def load_study_file(
         raise
 
 
-def _plan_draft(draft: Draft, folder: Path, trained: bool, max_jobs: int | None) -> Study:
+def load_for_arms(load: Callable[..., Study], arms: Sequence[str] | None, overrides: Sequence[str]) -> Study:
+    """Call ``load``, which is ``load_study_file`` with its arguments, for a run of only some ``arms``.
+
+    The arms run as in the whole experiment. If the ``overrides`` do not fit an arm that will not run, there
+    is no such experiment, and the other arms are left out.
+    """
+    try:
+        return load()
+    except ConfigError:
+        if not arms or not overrides:
+            raise
+    return load(only=arms)
+
+
+def _plan_draft(request: TuningRequest, folder: Path, trained: bool, max_jobs: int | None) -> Study:
     """Fill in the defaults of a user's experiment, build its jobs, and refuse what would mislead.
 
     A stored run does not pass through here, so it keeps its settings and meets no new refusal.
@@ -232,6 +272,8 @@ def _plan_draft(draft: Draft, folder: Path, trained: bool, max_jobs: int | None)
         ConfigError: the experiment is invalid. The error lists all problems that are independent.
     """
     problems: list[str] = []
+    discarded = set[str]()
+    draft = request.draft
     written = attach_named_files(expand_draft(draft), folder)
     check_arms(written.arms, partial(find_ambiguous_paths, folder))
     with translate_user_errors(written.arms):
@@ -240,6 +282,8 @@ def _plan_draft(draft: Draft, folder: Path, trained: bool, max_jobs: int | None)
         fill_in = partial(fill_in_compute_times, experiment, draft.top_level)
         experiment = collect_problems(problems, fill_in) or experiment
         try:
+            if trained and experiment.tune is not None:
+                experiment, discarded = _plan_tuning(experiment, request)
             study = build_study(experiment if trained else without_training(experiment), max_jobs)
         except ConfigError as error:
             raise type(error)([*problems, *error.problems]) from error
@@ -253,7 +297,37 @@ def _plan_draft(draft: Draft, folder: Path, trained: bool, max_jobs: int | None)
             collect_problems(problems, check)
     if problems:
         raise ConfigError(problems)
-    return study
+    if study.tuning is None:
+        return study
+    # The discarded candidates were built too, so that all jobs are evaluated as often as in a whole tuning.
+    return study.keep_variants(study.experiment.variants.keys() - discarded)
+
+
+def _plan_tuning(experiment: Experiment, request: TuningRequest) -> tuple[Experiment, set[str]]:
+    """Return ``experiment`` with its candidates, and the names of those that an earlier run has beaten."""
+    build_job = partial(_build_first_job, experiment, SharedCache())
+    experiment = experiment.model_copy(update={"remarks": (*experiment.remarks, *request.remarks)})
+    if experiment.tune is not None and experiment.tune.is_search:
+        experiment = draw_candidates(experiment, request.draft, build_job)
+    experiment = record_tuning(experiment, request.draft)
+    if request.earlier is None:
+        return experiment, set()
+    return keep_earlier_values(experiment, request.earlier, build_job)
+
+
+def _build_first_job(experiment: Experiment, cache: SharedCache, arm: Arm) -> JobSpec:
+    """Return the job that ``arm`` would have with the first seed of ``experiment``.
+
+    Raises:
+        ConfigError: the arm is invalid.
+    """
+    alone = experiment.model_copy(update={"arms": (arm,), "seeds": experiment.seeds[:1]})
+    (arm,) = choose_networks(alone, cache).arms
+    jobs: list[JobSpec] = []
+    if problems := _add_arm_jobs(arm, alone, cache, jobs) or [*find_bypassed_rule(jobs[0])]:
+        raise ConfigError(problems)
+    check_departed_clients(jobs)
+    return jobs[0]
 
 
 def _find_further_problems(

@@ -21,8 +21,8 @@ def write_experiment_file(
 ) -> None:
     """Write ``experiment.toml``, which describes the run's jobs and names only files in the run folder.
 
-    It is the user's file if that file needs neither input files nor overrides. Otherwise it is generated from
-    the settings of the arms, and the user's file is kept as ``ORIGINAL``.
+    It is the user's file if that file needs no input files, overrides or earlier run. Otherwise it is
+    generated from the settings of the arms, and the user's file is kept as ``ORIGINAL``.
 
     Args:
         folder: the run folder.
@@ -30,7 +30,9 @@ def write_experiment_file(
         copies: the paths of the copies of the input files, relative to ``folder``, by original path.
         overrides: the command-line arguments that have changed the experiment, or None if they are unknown.
     """
-    if not copies and overrides is not None and not overrides:
+    tuning = experiment.tune or experiment.tuned
+    needs_earlier_run = tuning is not None and tuning.earlier_run is not None
+    if not copies and not needs_earlier_run and overrides is not None and not overrides:
         folder.write_text("experiment.toml", experiment.source)
         return
     keys = {"name", "description", "files", "seeds", "target"}

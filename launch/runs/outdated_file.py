@@ -86,6 +86,10 @@ def _list_lines(written: Experiment, stored: Experiment) -> list[str]:
         by_arm = {arm: [*dict.fromkeys([_OLD_COMPUTE_TIME, *needed])] for arm, needed in by_arm.items()}
     lines = [f'arm "{base}": write {join_with_and(entries)}' for base, entries in grids.items()]
     lines += merge_arm_problems(by_arm)
+    if written.tune is not None and stored.tune is not None:
+        criterion = stored.tune.criterion or "final_metric"
+        if written.tune.criterion != criterion:
+            lines.append(f'write tune.criterion = "{criterion}"')
     if written.seeds != stored.seeds:
         lines.append(f"write seeds = {format_toml_value(stored.seeds)}")
     return lines
@@ -109,7 +113,7 @@ def _list_rows(experiment: Experiment, base: str, line: str) -> list[Any]:
         "variants": {name: dict(each) for name, each in experiment.variants.items() if each.arm == base},
     }
     own = [read_swept_values(resolved, name)[line] for name in resolved["variants"]]
-    rows = [list_covered_values(resolved, line, each)[0] for each in own]
+    rows = [next(iter(list_covered_values(resolved, line, each)), each) for each in own]
     return [*{to_hashable(row): row for row in rows}.values()]
 
 

@@ -54,7 +54,10 @@ def continue_run(status: RunStatus, text: str | None, options: RunOptions, displ
 def _list_settings(document: dict[str, Any], options: Sequence[str]) -> dict[str, Any]:
     """Return the values that ``document`` and command-line ``options`` such as ``--set`` give, by key."""
     settings = flatten_settings(document)
-    for option, value in zip(options[::2], options[1::2], strict=True):
+    if "--tune" in options:
+        settings["--tune"] = True
+    pairs = [word for word in options if word != "--tune"]
+    for option, value in zip(pairs[::2], pairs[1::2], strict=True):
         if option == "--set":
             override = parse_override(value)
             prefix = "" if override.arm is None else f"arm.{override.arm}."

@@ -28,8 +28,9 @@ from decentral.files.run_records import (
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment, arm_folder_names
 from decentral.launch.placement.balance import get_start_order
-from decentral.launch.plan.advice.fairness import describe_unequal_jobs
+from decentral.launch.plan.advice.fairness import describe_fixed_settings, describe_unequal_jobs
 from decentral.launch.plan.advice.notes import collect_notes
+from decentral.launch.plan.advice.tuning_plan import describe_tuning
 from decentral.launch.plan.checks.data_checks import check_with_data
 from decentral.launch.plan.checks.mixing_matrices import describe_spectral_gaps
 from decentral.launch.plan.checks.new_algorithms import check_new_algorithms
@@ -133,10 +134,14 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
         check_with_data(study, executor, is_new=is_new)
         if is_new:
             check_new_algorithms(study, executor)
+        for line in describe_tuning(study) if is_new else ():
+            display.note(line)
         if study.tuning is None:
             create_folder = partial(create_run_folder, options.out, experiment.name)
             return _start_run(study, options, display, create_folder, cluster=cluster)
         pickle_script_objects(experiment.arms, options)  # The tuning may lack some of the arms.
+        for warning in describe_fixed_settings(study):
+            display.show(Note.warning(warning))
         display.note("tuning on the validation split; the jobs with the chosen values follow")
         tuning_folder = _start_run(
             study.tuning,

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
+from typing import Any
 
 from decentral.results.analysis.compare import NO_EVALUATION, STOPPED, compare_arms
 from decentral.results.analysis.learning_gains import find_arms_without_learning
 from decentral.results.analysis.metrics import select_last_counters
 from decentral.results.analysis.target_times import TARGET_BOUNDS
-from decentral.results.reading.arm_conditions import Conditions, has_advantage
-from decentral.results.reading.run_data import JOB, Job, Run
+from decentral.results.reading.arm_conditions import LEARNING_RATE, Conditions, has_advantage
+from decentral.results.reading.run_data import JOB, TUNING_FOLDER, Job, Run
 from decentral.results.reading.scenarios import tunes_concurrency
 
 
@@ -56,9 +57,22 @@ def read_conditions(run: Run) -> Mapping[str, Conditions]:
             is_tuned,
             _read_dataset_checksum(run, job),
             idle_fractions.get(arm, 0.0),
+            _read_variant(run, job),
         )
         for arm, job in jobs.items()
     }
+
+
+def _read_variant(run: Run, job: Job) -> Mapping[str, Any]:
+    """Return ``Conditions.variant`` for the arm of ``job``. A run without tuning fixes its learning rate."""
+    if job.origin is None:
+        return (run.resolved.get("variants") or {}).get(job.arm, {})
+    folder, stored_name = job.origin
+    source = next(source for source in run.sources if source.folder == folder)
+    variant = (source.resolved.get("variants") or {}).get(stored_name, {})
+    if "tuned" not in source.resolved and not (folder / TUNING_FOLDER).is_dir():
+        variant = {"tuning": {"fixed": {LEARNING_RATE: f"run {folder.name} again with --tune"}}}
+    return {**variant, "arm": job.arm}
 
 
 def _find_durations(run: Run) -> dict[str, float]:

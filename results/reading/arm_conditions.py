@@ -6,7 +6,7 @@ The rules use only facts that both a planned job and a run folder have, and they
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import permutations
 from math import ceil, isclose
@@ -45,6 +45,10 @@ _PACKET_KEYS = {
 """The settings that the automatic choice of TCP changes."""
 _RECEIPTS_KEY = "network.waits_for_receipts"
 """A property of the runs up to version 0.3.0. No experiment can set it."""
+LEARNING_RATE = "learning rate"
+"""The name of ``train.lr`` among the settings that are tuned or fixed."""
+TUNING = "tuning"
+"""The subject of the difference that one arm has a tuned setting which is fixed in another."""
 _NO_WINNER = "Arms that differ in this way do not beat each other."
 
 
@@ -81,6 +85,7 @@ class Conditions:
         tunes_concurrency: whether the experiment varies ``network.concurrency`` as a hyperparameter.
         dataset_checksum: a checksum of the samples, if the arms come from several runs.
         idle_fraction: the mean fraction of a job for which a node idled after ``run.max_rounds`` rounds.
+        variant: the arm's entry in ``variants`` of ``resolved.json``, which says how the arm was tuned.
     """
 
     settings: Mapping[str, Any]
@@ -90,6 +95,17 @@ class Conditions:
     tunes_concurrency: bool = False
     dataset_checksum: str | None = None
     idle_fraction: float = 0.0
+    variant: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def tuned_settings(self) -> Mapping[str, str]:
+        """The settings that a tuning has varied, such as ``learning rate``, each with its key."""
+        return dict(self.variant.get("tuning", {}).get("tuned", {}))
+
+    @property
+    def fixed_settings(self) -> Mapping[str, str]:
+        """The settings that the user has kept from being tuned, each with a clause that says how to tune it."""
+        return dict(self.variant.get("tuning", {}).get("fixed", {}))
 
     @cached_property
     def values(self) -> dict[str, Any]:
@@ -405,6 +421,37 @@ def _explain_samples(arms: Sequence[Conditions]) -> Difference:
     )
 
 
+def _list_unequally_tuned(arm: Conditions, rival: Conditions) -> list[str]:
+    """Return the settings that were tuned in ``arm``, and that the user has fixed in ``rival``."""
+    fixed = rival.fixed_settings
+    return [setting for setting in arm.tuned_settings if setting in fixed]
+
+
+def _explain_tuning(arms: Sequence[Conditions]) -> Difference:
+    tuned: dict[str, list[str]] = {}
+    fixed: dict[str, list[str]] = {}
+    steps = []
+    for arm, rival in permutations(arms, 2):
+        for setting in _list_unequally_tuned(arm, rival):
+            tuned.setdefault(setting, []).append(arm.variant["arm"])
+            fixed.setdefault(setting, []).append(rival.variant["arm"])
+            steps.append(rival.fixed_settings[setting])
+
+    def quote(names: Sequence[str]) -> str:
+        return join_with_and([f'"{name}"' for name in dict.fromkeys(names)])
+
+    clauses = [
+        f"the tuning varies the {setting} of {quote(tuned[setting])}, but not of {quote(fixed[setting])}"
+        for setting in tuned
+    ]
+    return Difference(
+        TUNING,
+        "; ".join(clauses),
+        f"For a fair comparison, {', and '.join(dict.fromkeys(steps))}.",
+        "An arm with a tuned setting does not beat an arm in which that setting is fixed.",
+    )
+
+
 class _Rule(NamedTuple):
     """One kind of advantage.
 
@@ -426,6 +473,7 @@ _RULES = (
     _Rule(_differ_in_samples, _explain_samples),
     _Rule(_ran_longer, _explain_durations, is_only_final=True),
     _Rule(_idled_less, _explain_idling),
+    _Rule(lambda arm, rival: bool(_list_unequally_tuned(arm, rival)), _explain_tuning),
 )
 
 

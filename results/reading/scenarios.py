@@ -6,9 +6,9 @@ rate, changes the method that solves the problem.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
-from typing import Any
+from typing import Any, NamedTuple
 
 from decentral.files.run_records import (
     ResolvedRecord,
@@ -44,6 +44,22 @@ def is_scenario(entry: str) -> bool:
         key in SERVER_LINK_KEYS
         or (key.partition(".")[0] not in _HYPERPARAMETER_TABLES and key not in _HYPERPARAMETER_KEYS)
         for key in keys - {CONCURRENCY_KEY} or keys
+    )
+
+
+class SweptValues(NamedTuple):
+    """The swept values of one variant by their keys, divided into the two kinds."""
+
+    scenario: dict[str, Any]
+    hyperparameters: dict[str, Any]
+
+
+def split_values(sweep: Iterable[str], values: Mapping[str, Any]) -> SweptValues:
+    """Divide the ``values`` of a variant. ``sweep`` has the entries of its experiment's sweep."""
+    scenario_keys = {key.strip() for entry in filter(is_scenario, sweep) for key in entry.split(",")}
+    return SweptValues(
+        {key: value for key, value in values.items() if key in scenario_keys},
+        {key: value for key, value in values.items() if key not in scenario_keys},
     )
 
 
@@ -125,7 +141,8 @@ def describe_unequal_grids(resolved: ResolvedRecord) -> list[str]:
 
     ``resolved`` is the experiment, as in resolved.json. Centralized training is not ranked, so it is ignored.
     """
-    if not is_sweep(resolved):
+    tuning = resolved.get("tune") or resolved.get("tuned") or {}
+    if not is_sweep(resolved) or "candidates" in tuning or "from" in tuning:  # These have one budget.
         return []
     keys = [key.strip() for entry in resolved["sweep"] if not is_scenario(entry) for key in entry.split(",")]
     grids: dict[str, set[str]] = {}

@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from decentral import NS_PER_S
 from decentral.files.run_records import ResolvedRecord
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.compose import SharedCache, count_local_steps, count_samples
-from decentral.results.reading.arm_conditions import Conditions, explain_advantages, find_other_differences
+from decentral.launch.plan.study import Study
+from decentral.notes import find_topic
+from decentral.results.reading.arm_conditions import (
+    TUNING,
+    Conditions,
+    explain_advantages,
+    find_other_differences,
+)
 from decentral.results.reading.scenarios import tunes_concurrency
 
 
@@ -26,9 +34,22 @@ def describe_unequal_jobs(jobs: Sequence[JobSpec], experiment: Experiment | None
     cache = SharedCache()
     resolved: ResolvedRecord = {} if experiment is None else experiment.resolved()
     is_tuned = tunes_concurrency(resolved)
-    arms = [_read_conditions(job, cache, tunes_concurrency=is_tuned) for job in compared]
+    variants = resolved.get("variants", {})
+    arms = [
+        replace(
+            _read_conditions(job, cache, tunes_concurrency=is_tuned), variant=variants.get(job.arm.name, {})
+        )
+        for job in compared
+    ]
     differences = explain_advantages(arms, resolved) + find_other_differences(arms, resolved)
     return [each.describe() for each in differences]
+
+
+def describe_fixed_settings(study: Study) -> list[str]:
+    """Return a warning if the tuning of ``study`` varies a setting that the user has fixed in a rival."""
+    final = study.with_best_variants({})
+    warnings = describe_unequal_jobs(final.jobs, final.experiment)
+    return [warning for warning in warnings if find_topic(warning) == f"differ in {TUNING}"]
 
 
 def _read_conditions(job: JobSpec, cache: SharedCache, *, tunes_concurrency: bool) -> Conditions:
