@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
@@ -36,7 +35,13 @@ from decentral.launch.plan.tuning.fixed_settings import (
     is_fixed,
     map_searched_keys,
 )
-from decentral.launch.plan.tuning.search_space import Axis, spread_amounts, spread_counts, spread_indices
+from decentral.launch.plan.tuning.search_space import (
+    Axis,
+    Indices,
+    spread_amounts,
+    spread_counts,
+    spread_indices,
+)
 from decentral.notes import Note
 from decentral.results.reading.arm_conditions import LEARNING_RATE
 from decentral.results.reading.scenarios import is_scenario, split_values
@@ -283,23 +288,31 @@ class _Search:
         return candidates
 
     def _list_valid_candidates(self) -> Iterator[_Candidate]:
-        declared = self._list_axes(self._center_row)
-        first = _Candidate(self._center_row, {key: axis.center for key, axis in declared.values()})
-        yield first
-        seen = {to_hashable([*first])}
-        sizes = {setting: len(axis.values) for setting, (_, axis) in declared.items()}
-        grids = [axis for axis in self._grids if len(axis.values) > 1]
-        for indices in spread_indices([*sizes.values(), *(len(axis.values) for axis in grids)]):
-            picked = [axis.values[index] for axis, index in zip(grids, indices[len(sizes) :], strict=True)]
+        declared = {setting: axis for setting, (_, axis) in self._list_axes(self._center_row).items()}
+        axes = [*declared.values(), *self._grids]
+
+        def locate(point: Indices) -> _Candidate:
+            rows = [axis.values[index] for axis, index in zip(axes, point, strict=True)][len(declared) :]
             positions = {
-                setting: index / max(1, size - 1)
-                for (setting, size), index in zip(sizes.items(), indices, strict=False)
+                setting: index / max(1, len(axis.values) - 1)
+                for (setting, axis), index in zip(declared.items(), point, strict=False)
             }
-            with suppress(ConfigError):  # An invalid row is not drawn.
-                candidate = self._place(self._center_row | _join(picked), positions)
-                if to_hashable([*candidate]) not in seen and self._is_valid(candidate):
-                    seen.add(to_hashable([*candidate]))
-                    yield candidate
+            return self._place(_join(rows), positions)
+
+        start = tuple(axis.values.index(axis.center) for axis in axes)
+        drawn = [locate(start)]
+
+        def accept(point: Indices) -> bool:
+            try:
+                candidate = locate(point)
+            except ConfigError:  # Its row of a written grid is invalid.
+                return False
+            return candidate not in drawn and self._is_valid(candidate)
+
+        yield drawn[0]
+        for point in spread_indices([len(axis.values) for axis in axes], start, accept):
+            drawn.append(locate(point))
+            yield drawn[-1]
 
     def _place(self, row: Table, positions: Mapping[str, float]) -> _Candidate:
         """Return the candidate of ``row`` at these ``positions``, from 0 to 1, on the axes of the settings."""

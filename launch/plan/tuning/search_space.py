@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import count, product
-from math import floor, prod
-from typing import Any, Literal
+from math import floor
+from typing import Any, Literal, TypeAlias
+
+import numpy as np
+
+Indices: TypeAlias = tuple[int, ...]
+"""A point of a grid, with one index per axis."""
 
 OCTAVES = 2
 """A search covers the values from a quarter of the center to four times the center."""
-_POINTS_PER_COMBINATION = 8
 
 
 @dataclass(frozen=True)
@@ -68,23 +71,36 @@ def spread_counts(center: int | list[int], most: int | None = None) -> Axis:
     return Axis(sorted({min(each, largest) for each in counts}), center, [1, largest])
 
 
-def spread_indices(sizes: Sequence[int]) -> Iterator[tuple[int, ...]]:
-    """Yield every combination of indices below ``sizes`` once, so that every beginning is evenly spread.
+def spread_indices(
+    sizes: Sequence[int], start: Indices, accept: Callable[[Indices], bool]
+) -> Iterator[Indices]:
+    """Yield the points of a grid that follow ``start``, so that every beginning of them is evenly spread.
 
-    The points come from an additive recurrence with the generalized golden ratio, a low-discrepancy sequence.
-    Each coordinate is rounded to the nearest index, so the two ends of an axis are drawn half as often.
+    Each point is as far as possible from the earlier ones along every axis. This is a greedy maximum
+    projection design (Joseph, Gul and Ba, 2015), so every pair of axes is covered well too. Distances wrap
+    around, because the ends of the axes would otherwise get most points.
+
+    Args:
+        sizes: the number of values on each axis.
+        start: the first point, which is not yielded.
+        accept: returns whether a point is valid. Another one takes the place of an invalid point.
     """
-    ratio = 2.0
-    for _ in range(50):  # This converges to the solution of x ** (d + 1) = x + 1.
-        ratio = (1 + ratio) ** (1 / (len(sizes) + 1))
-    increments = [ratio**-axis for axis in range(1, len(sizes) + 1)]
-    seen = set[tuple[int, ...]]()
-    for number in count(1):
-        if number > _POINTS_PER_COMBINATION * prod(sizes):
-            break
-        point = [(0.5 + number * increment) % 1 for increment in increments]
-        indices = tuple(round(position * (size - 1)) for position, size in zip(point, sizes, strict=True))
-        if indices not in seen:
-            seen.add(indices)
-            yield indices
-    yield from (indices for indices in product(*map(range, sizes)) if indices not in seen)
+    crowding = np.zeros(sizes)
+
+    def occupy(point: Indices) -> None:
+        closeness = np.ones(())
+        for size, index in zip(sizes, point, strict=True):
+            offsets = np.abs(np.arange(size) - index)
+            distances = np.minimum(offsets, size - offsets)
+            closeness = np.multiply.outer(closeness, 1 / (distances + 0.5) ** 2)
+        crowding[...] += closeness
+        crowding[point] = np.inf
+
+    occupy(start)
+    for _ in range(crowding.size - 1):
+        # Rounding lets the order of the points break ties, whatever the order of the additions was.
+        point = tuple(map(int, np.unravel_index(np.argmin(crowding.round(9)), sizes)))
+        crowding[point] = np.inf
+        if accept(point):
+            occupy(point)
+            yield point
