@@ -38,7 +38,7 @@ from decentral.launch.experiment.shared_graph import apply_default_graph
 from decentral.launch.experiment.sweep_union import select_varied_entries
 from decentral.launch.experiment.tables import merge_dotted
 from decentral.notes import Note
-from decentral.results.reading.scenarios import is_scenario, split_values
+from decentral.results.reading.scenarios import SweptValues, is_scenario, split_values
 
 _MAX_LIST_IN_NAME = 30
 """The most characters that a list with a value per node may take in the name of an arm."""
@@ -162,6 +162,11 @@ def name_tuned_arms(experiment: Experiment) -> dict[str, str]:
         scenario = split_values(experiment.sweep, variant.values).scenario
         names[name] = name_variant(variant.arm, scenario, experiment.sweep)
     return names
+
+
+def split_arm_values(experiment: Experiment, arm: Arm) -> SweptValues:
+    """Return the values that the sweep of ``experiment`` has given to ``arm``."""
+    return split_values(experiment.sweep, experiment.variants[arm.name].values)
 
 
 def group_candidates(experiment: Experiment) -> list[list[Arm]]:

@@ -15,7 +15,7 @@ from decentral.launch.experiment import registry
 from decentral.launch.experiment.document import InvalidDraft, read_experiment
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.robust_rules import check_model_counts
-from decentral.launch.experiment.schema import Arm, Draft, Experiment, split_sweep_keys
+from decentral.launch.experiment.schema import Arm, Experiment, split_sweep_keys
 from decentral.launch.experiment.sweep import (
     expand_draft,
     name_tuned_arms,

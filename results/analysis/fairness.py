@@ -14,6 +14,7 @@ from decentral.results.analysis.quantities import format_metric_value
 from decentral.results.analysis.servers import describe_server_links
 from decentral.results.analysis.sweeps import find_sweep_run, find_tuning_run, list_grid_warnings
 from decentral.results.analysis.target_times import find_crossings, find_target
+from decentral.results.analysis.tuning import describe_edges
 from decentral.results.reading.arm_conditions import Conditions, explain_advantages, find_other_differences
 from decentral.results.reading.code_versions import describe_code_edits
 from decentral.results.reading.run_data import JOB, Run
@@ -87,6 +88,7 @@ def list_warnings(run: Run, *, for_paper: bool = False) -> list[str]:
     warnings += _describe_link_knowledge(run)
     warnings += _describe_unscored_arms(run, for_paper=for_paper)
     warnings += _describe_absent_nodes(run, for_paper=for_paper)
+    warnings += describe_edges(run, for_paper=for_paper)
     if sweep_run is None:
         return warnings
     if sweep_run is not run:

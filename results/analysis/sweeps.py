@@ -135,10 +135,15 @@ def find_tuning_run(run: Run) -> Run | None:
 
 def is_tuned_per_scenario(run: Run) -> bool:
     """Return whether ``run`` was tuned in several scenarios, so that it sweeps only these scenarios."""
-    tuning = find_tuning_run(run)
-    if tuning is None or not run.resolved["sweep"]:
+    if not run.resolved.get("sweep") or has_hyperparameters(run):
         return False
-    return has_hyperparameters(tuning) and not has_hyperparameters(run)
+    tuning = find_tuning_run(run)
+    return "tuned" in run.resolved if tuning is None else has_hyperparameters(tuning)
+
+
+def is_search(run: Run) -> bool:
+    """Return whether ``run`` is a stage of a tuning that has sampled its candidates, as ``--tune`` does."""
+    return "candidates" in run.resolved.get("tuned", {})
 
 
 @lru_cache(maxsize=1)
@@ -532,8 +537,10 @@ def describe_missed_targets(run: Run) -> list[str]:
 def describe_boundary_optima(run: Run) -> list[str]:
     """Return one warning that lists all best hyperparameter values at the edge of the swept range, or none.
 
-    An even better value may lie outside the range.
+    An even better value may lie outside the range. A search knows its own edges, so it gets no warning here.
     """
+    if is_search(run):
+        return []
     edges: dict[str, dict[str, list[str]]] = {}
     groups = group_by_scenario(run)
     if _is_tuning(run):

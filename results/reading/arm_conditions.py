@@ -104,7 +104,7 @@ class Conditions:
 
     @property
     def fixed_settings(self) -> Mapping[str, str]:
-        """The settings that the user has kept from being tuned, each with a clause that says how to tune it."""
+        """The settings that the user has fixed, each with a clause that says how to tune it."""
         return dict(self.variant.get("tuning", {}).get("fixed", {}))
 
     @cached_property

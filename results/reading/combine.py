@@ -83,7 +83,7 @@ def _check_sources(sources: Sequence[StoredRun]) -> None:
 
 
 def _is_tuned(source: StoredRun) -> bool:
-    return (source.folder / TUNING_FOLDER / "manifest.json").is_file()
+    return "tuned" in source.resolved or (source.folder / TUNING_FOLDER / "manifest.json").is_file()
 
 
 def _list_versions(sources: Sequence[StoredRun]) -> Iterator[ArmVersion]:

@@ -41,6 +41,7 @@ from decentral.results.analysis.sweeps import (
     format_choice,
     group_by_scenario,
     has_hyperparameters,
+    is_search,
     list_trials,
     may_be_best,
     name_criterion,
@@ -61,6 +62,7 @@ from decentral.results.analysis.target_times import (
     time_to_target,
     traffic_to_target,
 )
+from decentral.results.analysis.tuning import describe_sources, find_criterion
 from decentral.results.analysis.winners import (
     MORE_SEEDS,
     advise_on_costs,
@@ -75,11 +77,13 @@ from decentral.results.analysis.winners import (
 from decentral.results.reading.run_data import DAMAGED, Run
 from decentral.results.reporting.sweep_tables import add_time_rows, build_sweep_table
 from decentral.results.reporting.tables import build_terminal_table, describe_stopped_jobs
+from decentral.results.reporting.tuning_tables import describe_choices
 
 MAX_LISTED_SCENARIOS = 3
 """The most scenarios that the headline describes one by one."""
 _MAX_LISTED_ARMS = 4
 _NO_WINNER = "No arm is named the winner."
+_TUNED_FOR_FINAL_METRIC = "The arms were tuned for the final result, and not for the following times."
 
 TerminalSummary: TypeAlias = tuple[Sequence[str], Sequence[Sequence[str]], str]
 """A summary for the terminal: the headings and rows of a table, and the text below the table."""
@@ -91,7 +95,9 @@ def summarize_for_terminal(run: Run) -> TerminalSummary:
     sentences = [build_headline(run), explain_headline(run)]
     if sweep_run is not run or run.is_untrained:
         headings, rows = build_terminal_table(run)
-        if sweep_run is not None and not run.is_untrained:
+        if is_search(run) or describe_sources(run):
+            sentences.append(describe_choices(run))
+        elif sweep_run is not None and not run.is_untrained:
             sentences.append(_describe_sweep(sweep_run, "in the tuning"))
     else:
         sweep_table = build_sweep_table(run)
@@ -102,7 +108,7 @@ def summarize_for_terminal(run: Run) -> TerminalSummary:
             sentences.append(f"The table shows the {shown}.")
         headings = list(sweep_table.headings)
         rows = [[cell.text + " *" * (cell.look == "best") for cell in row] for row in sweep_table.rows]
-    sentences += [describe_local_evaluation(run), describe_server_model(run)]
+    sentences += [describe_sources(run), describe_local_evaluation(run), describe_server_model(run)]
     sentences.append(describe_own_evaluation(run))
     star_meaning = (
         "best result of its arm"
@@ -125,7 +131,7 @@ def build_headline(run: Run) -> str:
 
     With three or more seeds, an arm is called the first only if it is the significant winner. With fewer
     seeds, the headline says on how many seeds it rests. For a sweep, it ranks the arms of the map, or
-    names the best swept values.
+    names the best swept values. If the arms were tuned for the final metric, that result comes first.
     """
     if not is_trustworthy(run):
         return "These arms cannot be compared: the emulation did not keep up with wall-clock time."
@@ -144,8 +150,9 @@ def build_headline(run: Run) -> str:
             "run.stop_at_target ended jobs before they reached it."
         )
     elif find_sweep_run(run) is run:
-        sentence = _describe_ranking(run) or _describe_sweep(run)
-    elif target and has_too_few_evaluations(run):
+        ranking = "" if _leads_with_final_metric(run) else _describe_ranking(run)
+        sentence = ranking or _describe_sweep(run)
+    elif target and (has_too_few_evaluations(run) or _leads_with_final_metric(run)):
         sentence = _describe_final_leader(run)
     elif target:
         sentence = _describe_time_to_target(run, target)
@@ -154,6 +161,11 @@ def build_headline(run: Run) -> str:
     if run.references:
         sentence += " Centralized training is a reference, so it is left out of this comparison."
     return sentence if run.complete else f"So far: {sentence}"
+
+
+def _leads_with_final_metric(run: Run) -> bool:
+    """Return whether the arms were tuned for their final metric, and all have one."""
+    return find_criterion(run) == "final_metric" and not run.stopped_jobs
 
 
 def explain_headline(run: Run) -> str:
@@ -166,15 +178,26 @@ def _list_details(run: Run) -> list[str]:
     is_unknown = set(list_cut_off_arms(run)) - set(run.references)
     if not is_trustworthy(run) or run.metric.higher_is_better is None or is_unknown or run.is_untrained:
         return []
+    target = find_target(run)
     if find_sweep_run(run) is run:
         sentences = [describe_final_results(run), _describe_sweep_uncertainty(run)]
         can_name_winners = not run.stopped_jobs and _count_seeds(run) >= MIN_SEEDS_FOR_CI
-        if _describe_ranking(run) and (has_hyperparameters(run) or can_name_winners):
+        ranking = _describe_ranking(run)
+        if ranking and _leads_with_final_metric(run):
+            sentences += [_TUNED_FOR_FINAL_METRIC, ranking]
+        elif ranking and (has_hyperparameters(run) or can_name_winners):
             sentences.insert(0, _describe_sweep(run))
-    elif find_target(run) and has_too_few_evaluations(run):
+    elif target and has_too_few_evaluations(run):
         sentences = ["The jobs have too few evaluations to compare times. To compare them, set a target."]
         if len(run.arms) - len(run.references) < 2:
             return []
+    elif target and _leads_with_final_metric(run):
+        sentences = [
+            _TUNED_FOR_FINAL_METRIC,
+            _describe_time_to_target(run, target),
+            _describe_uncertainty(run),
+            describe_traffic(run),
+        ]
     else:
         sentences = [
             _describe_uncertainty(run),

@@ -20,6 +20,7 @@ from decentral.results.analysis.own_evaluation import describe_own_evaluation
 from decentral.results.analysis.quantities import NEVER, format_metric_value
 from decentral.results.analysis.servers import describe_server_model
 from decentral.results.analysis.statistics import MIN_SEEDS_FOR_CI
+from decentral.results.analysis.tuning import find_criterion
 from decentral.results.analysis.winners import find_winners, find_winning_cells, is_trustworthy
 from decentral.results.plots.style import evaluation_split
 from decentral.results.reading.arm_conditions import Conditions
@@ -348,7 +349,7 @@ def _list_caveats(run: Run) -> list[str]:
         "The metrics include only honest nodes.": any(job.adversaries for job in run.jobs),
         "Nodes that crashed are left out of the metrics.": any(job.lost for job in run.jobs),
         "Nodes whose metric is undefined are left out of the mean.": run.evaluations["left_out"].any(),
-        "The hyperparameters were chosen on the validation split.": tuning is not None,
+        "The hyperparameters were chosen on the validation split.": find_criterion(run) is not None,
         f"The tuning also chose {conditions}, so the methods may have run under different conditions.": bool(
             conditions
         ),

@@ -36,12 +36,14 @@ from decentral.results.analysis.sweeps import (
     format_swept_value,
     group_by_scenario,
     has_hyperparameters,
+    is_search,
     is_tuned_per_scenario,
     list_trials,
     may_be_best,
     name_criterion,
 )
 from decentral.results.analysis.target_times import find_target
+from decentral.results.analysis.tuning import describe_edges, describe_sources, find_criterion
 from decentral.results.analysis.winners import name_rivals
 from decentral.results.reading.run_data import Run
 from decentral.results.reading.scenarios import (
@@ -52,6 +54,14 @@ from decentral.results.reading.scenarios import (
     read_swept_values,
 )
 from decentral.results.reporting.tables import Cell, Table, name_target_columns
+from decentral.results.reporting.tuning_tables import (
+    build_chosen_table,
+    describe_budget,
+    describe_choices,
+    describe_recorded_criterion,
+    format_chosen_values,
+    shares_values,
+)
 
 
 def _find_highlighted_trials(run: Run) -> set[Trial]:
@@ -113,6 +123,10 @@ def add_time_rows(run: Run, finals: Table) -> Table:
 
 
 def _tabulate_trials(run: Run, highlighted: set[Trial], *, by_time: bool) -> Table:
+    return arrange_cells(run, _format_trials(run, highlighted, by_time=by_time))
+
+
+def _format_trials(run: Run, highlighted: set[Trial], *, by_time: bool) -> dict[Trial, Cell]:
     quantity = SECONDS if by_time else build_quantities(run.metric)["node_avg"]
     results = {trial: trial.time_bounds if by_time else trial.scores for trial in list_trials(run)}
     texts = dict(zip(results, quantity.format_column(results.values()), strict=True))
@@ -126,7 +140,7 @@ def _tabulate_trials(run: Run, highlighted: set[Trial], *, by_time: bool) -> Tab
         else:
             cell = Cell(text, "best" if trial in highlighted else "")
         cells[trial] = cell
-    return arrange_cells(run, cells)
+    return cells
 
 
 def arrange_cells(run: Run, cells: Mapping[Trial, Cell], shown: Sequence[str] = ()) -> Table:
@@ -216,13 +230,15 @@ class Section(NamedTuple):
         chosen: whether the run uses hyperparameters that a separate tuning run selected.
         slower: a table of how much slower each arm reached the target metric than the first arm, with its
             introductory paragraph. It is None if there is no such table.
+        values: a table of the values that a tuning has chosen.
     """
 
     chosen: bool
     text: str
     warnings: list[str]
-    table: Table
+    table: Table | None
     slower: tuple[str, Table] | None = None
+    values: Table | None = None
 
 
 def build_sweep_section(run: Run) -> Section | None:
@@ -239,29 +255,45 @@ def build_sweep_section(run: Run) -> Section | None:
 
 def build_tuning_section(run: Run) -> Section | None:
     """Return the report's section on the tuning that preceded ``run``, or None if there was none."""
-    tuning = find_tuning_run(run)
-    if tuning is None:
+    if find_criterion(run) is None:
         return None
-    if is_tuned_per_scenario(run):
-        choices = "The table shows the values that were chosen for each scenario."
-        if tuning.resolved.get("by_mean_rank"):
-            choices = "The table shows each arm's values, which have the best mean rank over the scenarios."
-        table = _build_choice_table(run, tuning)
+    tuning = find_tuning_run(run)
+    criterion = describe_recorded_criterion(run) if tuning is None else _describe_criterion(tuning)
+    if shares_values(run, tuning):
+        choices = "Each arm has the values with the best mean rank over the scenarios."
     else:
-        trials = choose_trials(tuning, list_trials(tuning)).values()
-        chosen = "; ".join(
-            f"{trial.arm} with {format_choice(tuning, trial, trial.values)}" for trial in trials
-        )
-        choices = f"The chosen values are: {chosen}."
-        table = build_sweep_table(tuning)
+        choices = describe_choices(run) or "The values were chosen for each scenario."
     seeds = ", ".join(map(str, run.resolved["seeds"]))
-    text = (
-        "The hyperparameters of each arm were chosen on the validation split, by the best "
-        f"{_describe_criterion(tuning)}. {choices} The rest of this report uses these values, separate seeds "
-        f"({seeds}) and the test split."
-    )
-    warnings = describe_boundary_optima(tuning) + describe_unequal_grids(tuning.resolved)
-    return Section(True, text, warnings, table)
+    sentences = [
+        f"The hyperparameters of each arm were chosen on the validation split, by the best {criterion}.",
+        describe_budget(run),
+        choices,
+        describe_sources(run),
+        f"The rest of this report uses these values, separate seeds ({seeds}) and the test split.",
+    ]
+    warnings = describe_edges(run)
+    table = None
+    if tuning is not None:
+        warnings += describe_boundary_optima(tuning) + describe_unequal_grids(tuning.resolved)
+        table = _tabulate_tuning(run, tuning)
+    text = " ".join(filter(None, sentences))
+    return Section(True, text, warnings, table, values=build_chosen_table(run))
+
+
+def _tabulate_tuning(run: Run, tuning: Run) -> Table | None:
+    """Return the results of the candidates, or the choices of a grid in several scenarios."""
+    if is_tuned_per_scenario(run):
+        return None if is_search(run) or describe_sources(run) else _build_choice_table(run, tuning)
+    if not is_search(run):
+        return build_sweep_table(tuning)
+    chosen = set(choose_trials(tuning, list_trials(tuning)).values())
+    by_time = bool(tuning.stopped_jobs)
+    rows = [
+        [Cell(trial.arm), Cell(format_chosen_values(tuning, trial.name)), cell]
+        for trial, cell in _format_trials(tuning, chosen, by_time=by_time).items()
+    ]
+    result = "time to the target (s)" if by_time else f"final {tuning.metric.title}"
+    return Table(["arm", "candidate", f"{result} on the validation split"], rows, 2)
 
 
 def _describe_criterion(run: Run) -> str:

@@ -90,8 +90,8 @@ def main() -> None:
             for arm, (time_s, values) in measure(name, arguments.out, candidates).items():
                 grid_s, grid_values = grid[arm]
                 print(
-                    f"{name}, {candidates} candidates, {arm}: {time_s:.3f} s with {values}, and {grid_s:.3f} s "
-                    f"with the grid's {grid_values}: {100 * (time_s / grid_s - 1):+.0f} %",
+                    f"{name}, {candidates} candidates, {arm}: {time_s:.3f} s with {values}, and "
+                    f"{grid_s:.3f} s with the grid's {grid_values}: {100 * (time_s / grid_s - 1):+.0f} %",
                     flush=True,
                 )
 

@@ -11,14 +11,14 @@ from decentral.files.run_records import flatten_settings
 from decentral.launch.experiment.document import change_arm
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.schema import Arm, Experiment, Variant, VariantTuning
-from decentral.launch.experiment.sweep import group_candidates, name_variant
-from decentral.launch.plan.tuning.candidates import BuildJob
+from decentral.launch.experiment.sweep import group_candidates, name_variant, split_arm_values
 from decentral.launch.plan.tuning.earlier_tuning import Choice, EarlierTuning
+from decentral.launch.plan.tuning.search import BuildJob
 from decentral.launch.run_folder.input_files import read_input_files, replace_arm_paths
 from decentral.launch.user_code.script_classes import describe_script, list_changed_names
 from decentral.launch.user_code.user_modules import find_changed_modules, find_user_modules
 from decentral.notes import Note
-from decentral.results.reading.scenarios import is_scenario, split_values
+from decentral.results.reading.scenarios import is_scenario
 
 _IGNORED_KEYS = (
     *("name", "checkpoint.", "train.compile", "train.together", "train.device", "train.threads"),
@@ -69,8 +69,9 @@ def keep_earlier_values(
                 variants |= {arm.name: _leave_untried(variants[arm.name]) for arm in group}
         if None in choices and len(groups[0]) > earlier.budget:
             warning = (
-                f"arm {format_toml_value(base)} tries {len(groups[0])} combinations, which favors it, because "
-                f"the arms of {earlier.name} tried at most {earlier.budget}; add --tune to try as many"
+                f"arm {format_toml_value(base)} tries {len(groups[0])} combinations, which favors it, "
+                f"because the arms of {earlier.name} tried at most {earlier.budget}; "
+                "add --tune to try as many"
             )
             remarks.append((Note.warning(warning), frozenset([base])))
     changes = {
@@ -129,7 +130,7 @@ class _Comparison:
 
     def list_same_scenarios(self, group: Sequence[Arm]) -> list[Choice]:
         """Return the earlier choices of all arms that agree with ``group`` in the swept scenario keys."""
-        values = self._split(group[0]).scenario
+        values = split_arm_values(self._experiment, group[0]).scenario
         arm = self._build_job(group[0]).arm
         return [
             choice
@@ -137,9 +138,6 @@ class _Comparison:
             if _has_values(choice.arm, values, choice.values.scenario)
             and _has_values(arm, choice.values.scenario, values)
         ]
-
-    def _split(self, arm: Arm) -> Any:
-        return split_values(self._experiment.sweep, self._experiment.variants[arm.name].values)
 
     def _find_match(
         self, group: Sequence[Arm], choices: Sequence[Choice], *, in_any_scenario: bool = False
@@ -170,14 +168,14 @@ class _Comparison:
         assert variant.tuning is not None
         tuning = self._inherit_record(variant.tuning, choice)
         for arm in group:
-            if self._split(arm).hyperparameters == values:
+            if split_arm_values(self._experiment, arm).hyperparameters == values:
                 return _Kept(arm, self._experiment.variants[arm.name].model_copy(update={"tuning": tuning}))
         if not self._tune.is_search:
             return None
         fixed = {key: values[key] for key in variant.tuning.written["fixed"] if key in values}
         if not _has_values(group[0], fixed, {}):
             return None
-        shown = self._split(group[0]).scenario | values
+        shown = split_arm_values(self._experiment, group[0]).scenario | values
         name = name_variant(variant.arm, shown, {key: [value] for key, value in shown.items()})
         try:
             arm = change_arm(group[0], values | {"name": name})

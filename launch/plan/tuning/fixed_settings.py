@@ -14,10 +14,10 @@ from decentral.files.run_records import flatten_settings
 from decentral.launch.experiment import registry
 from decentral.launch.experiment.algorithm_traits import read_class_traits
 from decentral.launch.experiment.schema import Arm, Draft, Experiment, VariantTuning, split_sweep_keys
-from decentral.launch.experiment.sweep import group_candidates
+from decentral.launch.experiment.sweep import group_candidates, split_arm_values
 from decentral.launch.experiment.tables import look_up
 from decentral.results.reading.arm_conditions import LEARNING_RATE
-from decentral.results.reading.scenarios import is_scenario, split_values
+from decentral.results.reading.scenarios import is_scenario
 
 LOCAL_STEPS = "local steps"
 MODELS = "models per round"
@@ -80,7 +80,7 @@ def record_tuning(experiment: Experiment, draft: Draft) -> Experiment:
             "candidates": len(candidates),
             "tuned": tuned,
             "fixed": _find_fixed_settings(candidates[0], untuned, draft, base),
-            "written": _describe_space(draft, base, keys.values()),
+            "written": _describe_space(draft, base, map_searched_keys(candidates[0]).values()),
         }
         for arm in candidates:
             variant = experiment.variants[arm.name]
@@ -90,7 +90,7 @@ def record_tuning(experiment: Experiment, draft: Draft) -> Experiment:
 
 
 def _find_tuned_settings(experiment: Experiment, candidates: Sequence[Arm]) -> dict[str, str]:
-    """Return the key of each setting in which ``candidates`` differ. Other settings are named by their key."""
+    """Return the key of each setting in which ``candidates`` differ. Other keys name themselves."""
     written = [read_written_values(arm) for arm in candidates]
     tuned = {
         setting: key
@@ -98,7 +98,7 @@ def _find_tuned_settings(experiment: Experiment, candidates: Sequence[Arm]) -> d
         for setting, key in map_searched_keys(arm).items()
         if _differ(values.get(key) for values in written)
     }
-    swept = [split_values(experiment.sweep, experiment.variants[arm.name].values) for arm in candidates]
+    swept = [split_arm_values(experiment, arm) for arm in candidates]
     for key in dict.fromkeys(key for values in swept for key in values.hyperparameters):
         if key not in tuned.values() and _differ(values.hyperparameters.get(key) for values in swept):
             tuned[MODELS if key == _DEGREE_KEY and MODELS not in tuned else key] = key
@@ -156,8 +156,7 @@ def _describe_space(draft: Draft, base: str, keys: Iterable[str]) -> dict[str, A
     """Return what the file says about the hyperparameters of the arm ``base``. See ``VariantTuning``."""
     index = [arm.name for arm in draft.arms].index(base)
     grids = {line: rows for line, rows in draft.sweeps[index].items() if not is_scenario(line)}
-    values = {key: look_up(draft.tables[index], key) for key in map_searched_keys(draft.arms[index]).values()}
-    values[_DEGREE_KEY] = look_up(draft.tables[index], _DEGREE_KEY) if _DEGREE_KEY in keys else None
+    values = {key: look_up(draft.tables[index], key) for key in keys}
     swept = {key for line in draft.sweeps[index] for key in split_sweep_keys(line)}
     centers = {key: value for key, value in values.items() if value is not None and key not in swept}
     fixed = sorted(key for key in centers if draft.origins[base].get(key) in _FIXING_ORIGINS)
