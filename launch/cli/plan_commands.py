@@ -107,12 +107,12 @@ def show_plan(study: Study, params: Mapping[str, Any], hosts: Hosts | None) -> N
         echo(line)
     if gaps := describe_spectral_gaps(representative_jobs(study)):
         echo(f"spectral gap: {gaps}")
-    for line in describe_unequal_grids(study.experiment.resolved()):
-        echo(f"{line}.")
     engines = choose_engines(study.jobs)
-    for line in describe_engines(study.jobs, engines):
-        echo(line)
-    for line in describe_tuning(study):
+    for line in [
+        *(f"{warning}." for warning in describe_unequal_grids(study.experiment.resolved())),
+        *describe_engines(study.jobs, engines),
+        *describe_tuning(study),
+    ]:
         echo(line)
     echo(describe_processes(study, executor, all_seeds=not params.get("part")))
     study = replace(study, jobs=measure_footprints(study.jobs, engines))

@@ -396,7 +396,7 @@ def read_experiment(
     if seeds is not None:
         check_job_count("seeds", seeds[:30], 1, len(seeds))
         changes.append(Override({"seeds": list(seeds)}))
-    return _build_draft(files, changes, problems, source, path.stem, only)
+    return _build_draft(files, changes, problems, source, path.stem, only=only)
 
 
 def _list_files(document: Table) -> list[Table]:
@@ -474,6 +474,7 @@ def _build_draft(
     problems: list[str],
     source: str,
     default_name: str,
+    *,
     only: Sequence[str],
 ) -> Draft:
     """Turn the parsed ``files`` and the options in ``changes`` into validated arms.
@@ -495,7 +496,7 @@ def _build_draft(
     key, value = ("seeds", seeds) if len(seeds) > len(arm_tables) else ("arm", arm_tables)
     check_job_count(key, value, len(arm_tables), len(seeds))
     problems += _find_unknown_arms(arm_tables, changes)
-    selected = [table for table in arm_tables if _is_named(table["name"], only)] or arm_tables
+    selected = _select_tables(arm_tables, only) or arm_tables
     resolved = _resolve_arms(files, selected, changes, problems)
     sweeps = [each.grids for each in resolved]
     problems += [problem for sweep in sweeps for problem in find_overlaps(sweep)]
@@ -535,9 +536,15 @@ def _build_draft(
     )
 
 
-def _is_named(arm: object, names: Sequence[str]) -> bool:
-    """Return whether one of the ``names`` is that of ``arm``, or of a variant such as ``EL lr=0.1``."""
-    return any(name == arm or (name.startswith(f"{arm} ") and "=" in name) for name in names)
+def _select_tables(arm_tables: Sequence[Table], names: Sequence[str]) -> list[Table]:
+    """Return the arms that have one of the ``names``, or that may have a variant such as ``EL lr=0.1``."""
+    known = [table["name"] for table in arm_tables]
+    variants = [name for name in names if name not in known and "=" in name]
+    return [
+        table
+        for table in arm_tables
+        if table["name"] in names or any(name.startswith(f"{table['name']} ") for name in variants)
+    ]
 
 
 def _resolve_arms(

@@ -292,7 +292,8 @@ def _find_validation_problems(arm: Arm) -> Iterator[str]:
         )
     elif arm.data.validation == 0 and "validation" in arm.data.model_fields_set:
         expectation = "tuning needs training samples that are held out for validation"
-        yield format_problem("data.validation", 0, expectation, "remove this key")
+        advice = "remove this key, or set for example data.validation = 0.1"
+        yield format_problem("data.validation", 0, expectation, advice)
     if arm.evaluate.split == "validation":
         expectation = "tuning already uses the validation split, and the final jobs must use the test split"
         yield format_problem("evaluate.split", "validation", expectation, "remove this key")

@@ -111,7 +111,8 @@ class Study:
         tried = {arm.name for arm in tuning_experiment(study.experiment).arms}
         if not tried:
             return study.with_best_variants({})
-        return replace(study, tuning=study.tuning._keep_arms(tried))
+        untried = {arm.name for arm in study.tuning.experiment.arms} - tried
+        return replace(study, tuning=study.tuning._keep_arms(study.experiment.variants.keys() - untried))
 
     def _keep_arms(self, names: Container[str]) -> Study:
         variants = {name: each for name, each in self.experiment.variants.items() if name in names}

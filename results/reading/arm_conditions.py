@@ -97,12 +97,12 @@ class Conditions:
     idle_fraction: float = 0.0
     variant: Mapping[str, Any] = field(default_factory=dict)
 
-    @property
+    @cached_property
     def tuned_settings(self) -> Mapping[str, str]:
         """The settings that a tuning has varied, such as ``learning rate``, each with its key."""
         return dict(self.variant.get("tuning", {}).get("tuned", {}))
 
-    @property
+    @cached_property
     def fixed_settings(self) -> Mapping[str, str]:
         """The settings that the user has fixed, each with a clause that says how to tune it."""
         return dict(self.variant.get("tuning", {}).get("fixed", {}))

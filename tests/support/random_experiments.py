@@ -87,7 +87,7 @@ VALUES = {table + key: values for table, keys in _TABLES.items() for key, values
 NOT_GENERATED = {
     "only the user's own code reads these files": "files",
     "describes the experiment, not a job": "name description like seeds target sweep small tune.seeds "
-    "tune.per_scenario tune.criterion",
+    "tune.per_scenario tune.criterion tune.candidates tune.from",
     "needs an input file": "topology:edges data.partition:file network:file network:kollaps mobility:trace "
     "timeline.path timeline.time_factor",
     "is converted to a time per round before a job starts": "compute.time_per_step compute.time_per_sample",

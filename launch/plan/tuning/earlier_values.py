@@ -22,7 +22,7 @@ from decentral.results.reading.scenarios import is_scenario
 
 _IGNORED_KEYS = (
     *("name", "checkpoint.", "train.compile", "train.together", "train.device", "train.threads"),
-    *("evaluate.batch", "evaluate.nodes", "data.verify"),
+    *("evaluate.batch", "data.verify"),
     *("run.test_after", "run.test_every_s", "run.stop_at_target", "run.save_models", "run.log_messages"),
     *("run.on_node_failure", "run.liveness_timeout_s", "run.outage_timeout_s", "run.failure_deadline_s"),
     # The time per round that follows from these keys is compared instead.
@@ -67,6 +67,10 @@ def keep_earlier_values(
                 discarded |= {arm.name for arm in group} - {kept.arm.name}
             elif not experiment.tune.per_scenario and not comparison.list_same_scenarios(group):
                 variants |= {arm.name: _leave_untried(variants[arm.name]) for arm in group}
+        if base in comparison.changes:
+            cause = f"{comparison.changes[base]} has changed since {earlier.name}"
+            note = Note(f"arm {format_toml_value(base)} is tuned again, because {cause}")
+            remarks.append((note, frozenset([base])))
         if None in choices and len(groups[0]) > earlier.budget:
             warning = (
                 f"arm {format_toml_value(base)} tries {len(groups[0])} combinations, which favors it, "
@@ -91,10 +95,14 @@ class _Comparison:
     """Compares the arms of an experiment with those of an earlier run.
 
     A *group* is the list of the candidates of one arm in one scenario.
+
+    Attributes:
+        changes: what has changed, for each arm that cannot keep its values in an earlier scenario.
     """
 
     def __init__(self, experiment: Experiment, earlier: EarlierTuning, build_job: BuildJob) -> None:
         assert experiment.tune is not None
+        self.changes: dict[str, str] = {}
         self._experiment = experiment
         self._tune = experiment.tune
         self._earlier = earlier
@@ -143,16 +151,29 @@ class _Comparison:
         self, group: Sequence[Arm], choices: Sequence[Choice], *, in_any_scenario: bool = False
     ) -> Choice | None:
         """Return the one of the ``choices`` whose arm has not changed in ``group``, or None."""
-        variant = self._experiment.variants[group[0].name]
-        if self._tune.criterion == "time_to_target" and self._experiment.target != self._earlier.target:
-            return None
+        base = self._experiment.find_base_name(group[0])
+        changes = []
         for choice in choices:
-            if choice.variant.arm != variant.arm or self._has_other_space(variant, choice):
-                continue
-            kept = self.apply(choice, group)
-            if kept is not None and self._is_same_arm(kept.arm, choice.arm, in_any_scenario):
-                return choice
+            if choice.variant.arm == base:
+                changes.append(self._find_change(group, choice, in_any_scenario=in_any_scenario))
+                if changes[-1] is None:
+                    return choice
+        if changes and changes[0] is not None:
+            self.changes.setdefault(base, changes[0])
         return None
+
+    def _find_change(self, group: Sequence[Arm], choice: Choice, *, in_any_scenario: bool) -> str | None:
+        """Return what has changed in the arm of ``group`` since ``choice`` was made, or None."""
+        if self._tune.criterion == "time_to_target" and self._experiment.target != self._earlier.target:
+            return "the target"
+        kept = self.apply(choice, group)
+        if kept is None or self._has_other_space(self._experiment.variants[group[0].name], choice):
+            return "its search space"
+        if kept.arm.algorithm.name != choice.arm.algorithm.name:
+            return "its algorithm"
+        if self._has_other_code(kept.arm):
+            return "its code"
+        return self._compare_settings(kept.arm, choice.arm, in_any_scenario=in_any_scenario)
 
     def _has_other_space(self, variant: Variant, choice: Choice) -> bool:
         """Return whether the user has changed the grids of an arm or the centers of its search."""
@@ -199,26 +220,24 @@ class _Comparison:
         changes = {"fixed": fixed, "written": planned.written, "is_tried": True}
         return record.model_copy(update=changes | {"taken_from": record.taken_from or self._earlier.name})
 
-    def _is_same_arm(self, arm: Arm, earlier_arm: Arm, in_any_scenario: bool) -> bool:
-        """Return whether two arms with the same hyperparameters have the same settings, files and code."""
-        if arm.class_names != earlier_arm.class_names and not in_any_scenario:
-            return False
-        if arm.algorithm.name != earlier_arm.algorithm.name or self._has_other_code(arm):
-            return False
+    def _compare_settings(self, arm: Arm, earlier_arm: Arm, *, in_any_scenario: bool) -> str | None:
+        """Return how two arms with the same tuned values differ in their settings or files, or None."""
         paths = {hashlib.sha256(content).hexdigest(): path for path, content in read_input_files(arm).items()}
         moved = {path: paths[each] for path, each in self._earlier.checksums.items() if each in paths}
+        if len(paths) != len(set(moved.values())) and not in_any_scenario:
+            return "an input file"
         try:
             job = self._build_job(arm)
             earlier_job = self._build_job(replace_arm_paths(earlier_arm, moved))
-        except ConfigError:
-            return False
+        except ConfigError:  # The earlier arm may need a module or a file that is gone.
+            return "its configuration"
         own, other = _list_settings(job), _list_settings(earlier_job)
         changed = [key for key in own | other if own.get(key) != other.get(key)]
+        if abs(job.world.compute.nominal_ns - earlier_job.world.compute.nominal_ns) > 1:
+            changed.append(f"compute.{arm.compute.time_key}")
         if in_any_scenario:
-            return all(map(is_scenario, changed))
-        has_other_files = len(paths) != len(set(moved.values()))
-        has_other_speed = abs(job.world.compute.nominal_ns - earlier_job.world.compute.nominal_ns) > 1
-        return not changed and not has_other_files and not has_other_speed
+            changed = [key for key in changed if not is_scenario(key)]
+        return changed[0] if changed else None
 
     def _has_other_code(self, arm: Arm) -> bool:
         manifest = self._earlier.manifest

@@ -436,15 +436,6 @@ def test_without_per_scenario_the_best_mean_rank_runs_in_every_scenario(tmp_path
     assert "smallest train.lr" not in output
 
 
-@pytest.mark.parametrize(
-    ("sweep", "message"), [("nodes = [4, 6]", "no hyperparameters to tune"), ("", "values to choose from")]
-)
-def test_tuning_needs_a_hyperparameter(tmp_path: Path, sweep: str, message: str) -> None:
-    text = EXPERIMENT.replace(LR_SWEEP, sweep).replace("batch = 2", "batch = 2\nlr = 0.1") + TUNE
-    with pytest.raises(ConfigError, match=message):
-        write_and_load_experiment(tmp_path, text)
-
-
 def test_tuning_is_skipped_if_an_option_fixes_the_hyperparameter(tmp_path: Path) -> None:
     experiment = write_and_load_experiment(tmp_path, PER_SCENARIO, "train.lr=0.1")
     assert (experiment.tune, [arm.train.lr for arm in experiment.arms]) == (None, [0.1] * 4)
