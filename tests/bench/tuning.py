@@ -4,7 +4,7 @@
 
 The grid covers the learning rate, the local steps and the models per round, with the same tuning seeds. The
 table has the mean times to the target over ten other seeds. The search should need at most 15 % longer than
-the grid. Both settings together cost about 25 CPU minutes, and a second call reuses the jobs in OUT.
+the grid. Both settings together cost about 15 CPU minutes, and a second call reuses the jobs in OUT.
 """
 
 from __future__ import annotations
@@ -27,35 +27,36 @@ ARMS = {
     "EL": ("epidemic", "topology.degree"),
     "Mosaic": ("mosaic", "topology.degree"),
 }
-SHARED = {"nodes": 6, "seeds": list(range(1, 11))}
+SHARED = {"seeds": list(range(1, 11)), "tune": {"seeds": [101]}}
 STOP = {"stop_at_target": True, "save_models": False}
 SETTINGS: dict[str, dict[str, Any]] = {
     "digits": {
+        "nodes": 6,
         "target": 0.75,
         "data": {"name": "digits", "partition": {"name": "dirichlet", "alpha": 0.2}},
         "train": {"lr": 0.06, "batch": 8, "local_steps": 4},
         "network": {"name": "star", "fast_mbps": 25, "latency_ms": 1},
         "compute": {"time_per_step": 0.003, "slow_nodes": 1, "slow_factor": 2},
         "run": {"time_limit_s": 1.2, "test_every_s": 0.025, **STOP},
-        "tune": {"seeds": [101, 102]},
     },
     "movielens": {
+        "nodes": 4,
         "target": 1.8,
         "data": {"name": "movielens", "version": "100k", "partition": "by_group"},
         "evaluate": {"scope": "local"},
         "train": {"lr": 0.08, "batch": 2, "local_steps": 200},
-        "network": {"name": "star", "fast_mbps": 100, "stragglers": 3, "straggler_factor": 3},
+        "network": {"name": "star", "fast_mbps": 100, "stragglers": 2, "straggler_factor": 3},
         "compute": {"time_per_step": 0.0005},
         "run": {"time_limit_s": 5, "test_every_s": 0.1, **STOP},
-        "tune": {"seeds": [101]},
     },
 }
 
 
-def build_grid(train: dict[str, Any], algorithm: str, key: str) -> dict[str, Any]:
+def build_grid(setting: dict[str, Any], algorithm: str, key: str) -> dict[str, Any]:
     """Return the sweep with all valid combinations for one algorithm."""
+    train = setting["train"]
     steps = [round(factor * train["local_steps"]) for factor in FACTORS]
-    ways = [[count, models] for count, models in product(steps, MODELS)]
+    ways = [[count, models] for count, models in product(steps, MODELS) if models < setting["nodes"]]
     if algorithm == "adpsgd":  # A node exchanges at most once per local step.
         ways = [[count, models] for count, models in ways if models <= count]
     if algorithm == "swift":  # A static graph of degree 1 is not connected.
@@ -68,7 +69,7 @@ def measure(name: str, out: Path, candidates: int | None) -> dict[str, tuple[flo
     setting = SETTINGS[name]
     arms = []
     for arm, (algorithm, key) in ARMS.items():
-        grid = {} if candidates else {"sweep": build_grid(setting["train"], algorithm, key)}
+        grid = {} if candidates else {"sweep": build_grid(setting, algorithm, key)}
         arms.append({"name": arm, "algorithm": algorithm, **grid})
     experiment = {"name": name, **SHARED, **setting, "arm": arms}
     budget = {"tune.candidates": candidates} if candidates else {}
