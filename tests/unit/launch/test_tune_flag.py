@@ -6,6 +6,8 @@ import json
 import random
 import shutil
 from collections import Counter
+from contextlib import closing
+from io import StringIO
 from itertools import islice, product
 from pathlib import Path
 
@@ -21,7 +23,11 @@ from decentral.launch.plan.advice.fairness import describe_fixed_settings
 from decentral.launch.plan.advice.tuning_plan import describe_tuning
 from decentral.launch.plan.study import load_study_file
 from decentral.launch.plan.tuning.search_space import spread_indices
-from decentral.launch.runs import session
+from decentral.launch.progress.display import make_display
+from decentral.launch.run_folder.folder import RunFolder
+from decentral.launch.run_folder.manifest import clear_launcher
+from decentral.launch.runs.run_options import RunOptions
+from decentral.launch.runs.session import run_experiment
 from decentral.results.analysis.advantages import may_beat
 from decentral.results.analysis.fairness import list_warnings
 from decentral.results.reading.arm_conditions import Conditions, has_advantage
@@ -278,19 +284,19 @@ def test_an_option_is_checked_only_against_the_arms_that_run():
 
 @pytest.fixture(scope="module")
 def first(tmp_path_factory):
-    """A tuned run in which EL has a fixed degree. It was stopped between its two stages and then resumed."""
+    """A tuned run in which EL has a fixed degree. Its tuning was interrupted and then resumed."""
     folder = tmp_path_factory.mktemp("first")
     goal = 'target = 1000\ntune.criterion = "final_metric"\n'
-
-    def interrupt(*_):
-        raise Interrupted("stopped")
-
+    options = RunOptions(
+        out=Path("runs"), executor="inline", command=(), report=False, on_start=lambda _: False
+    )
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
-        patch.setattr(session, "run_after_tuning", interrupt)
-        with pytest.raises(Interrupted):
-            run(f"{SMALL}{CHEAP}{goal}{PUSH}{EL}topology.degree = 2\n")
+        study = plan(f"{SMALL}{CHEAP}{goal}{PUSH}{EL}topology.degree = 2\n")
+        with pytest.raises(Interrupted), closing(make_display(StringIO())) as display:
+            run_experiment(study, options, display)
         (stopped,) = Path("runs").iterdir()
+        clear_launcher(RunFolder(stopped / "tuning"))
         with pytest.raises(ConfigError, match="has not finished its tuning"):
             plan(f"{SMALL}tune.from = '{stopped}'\n{EL}")
         dc.run(resume=stopped, out="runs", cores=1, report=False)
@@ -311,6 +317,7 @@ def test_a_resumed_tuning_chooses_the_best_candidate_and_reports_it(first):
     assert build_headline(logs).startswith("The final distance")
     assert 'delete topology.degree = 2 from arm "EL"' in explain_headline(logs)
     assert not may_beat(logs, "Push", ["EL"], "node_avg")
+    assert may_beat(logs, "EL", ["Push"], "node_avg")
     is_at_edge = any(values["train.lr"] in (0.01, 0.16) for values in read_choices(first).values())
     assert any("edge of the search space" in text and "train.lr" in text for text in list_warnings(logs)) == (
         is_at_edge
