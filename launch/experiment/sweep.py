@@ -108,7 +108,7 @@ def _expand_sweep(draft: Draft) -> tuple[tuple[Arm, ...], dict[str, Variant]]:
         named = {key for line in lines for key in split_sweep_keys(line)}
         for combination in product(*grid):
             assigned = {key: value for assignment in combination for key, value in assignment.items()}
-            values = {key: value for key, value in assigned.items() if key in swept}
+            values = {key: value for key, value in assigned.items() if key in swept | named}
             shown = {key: value for key, value in values.items() if key in named}
             settings = merge_dotted(table, {"name": name_variant(base.name, shown, draft.sweep), **assigned})
             arm, arm_problems = validate_arm(settings)
@@ -316,7 +316,7 @@ def name_variant(arm: str, values: Mapping[str, Any], sweep: Mapping[str, Any]) 
             text = f"list{_swept_values(sweep, key).index(value) + 1}"
         elif isinstance(value, Mapping) and "schedulers" in value:
             text = f"{value.get('name', 'table')}{_swept_values(sweep, key).index(value) + 1}"
-        name_parts.append(f"{suffix if suffix_counts[suffix] == 1 else key}={text}")
+        name_parts.append(f"{suffix if suffix_counts[suffix] <= 1 else key}={text}")
         short_parts.append(text)
     name = " ".join(name_parts)
     return name if len(name) <= MAX_NAME_LENGTH else " ".join(short_parts)

@@ -33,7 +33,9 @@ from decentral.results.analysis.sweeps import (
     find_sweep_run,
     format_assignment,
     format_swept_value,
+    has_hyperparameters,
     is_number,
+    is_search,
     list_base_arms,
     list_trials,
     list_tried_values,
@@ -119,9 +121,17 @@ def _sign(run: Run) -> float:
     return -1.0 if run.metric.higher_is_better is False else 1.0
 
 
+def _find_plotted_sweep(run: Run) -> Run | None:
+    """Return the run that holds the sweep. The candidates of a search are too sparse to form curves."""
+    sweep_run = find_sweep_run(run)
+    if sweep_run is not None and is_search(sweep_run) and has_hyperparameters(sweep_run):
+        return None
+    return sweep_run
+
+
 def _find_full_length_sweep(run: Run) -> Run | None:
     """Return the run that holds the sweep, or None if there is none or if its jobs have no final metric."""
-    sweep_run = find_sweep_run(run)
+    sweep_run = _find_plotted_sweep(run)
     return None if sweep_run is None or sweep_run.stopped_jobs or run.is_untrained else sweep_run
 
 
@@ -140,7 +150,7 @@ def plot_sweep_metric(run: Run) -> Figure | None:
 
 def plot_sweep_time_to_target(run: Run) -> Figure | None:
     """Plot the time to reach the target metric for each swept value. Return None if there is no target."""
-    sweep_run = find_sweep_run(run)
+    sweep_run = _find_plotted_sweep(run)
     if sweep_run is None or sweep_run.target is None or list_cut_off_arms(sweep_run):
         return None
     label = time_label(sweep_run).replace(
