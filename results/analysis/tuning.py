@@ -9,7 +9,7 @@ from decentral.results.analysis.advantages import read_conditions
 from decentral.results.analysis.setting_words import format_setting
 from decentral.results.analysis.sweeps import find_tuning_run, is_search
 from decentral.results.reading.run_data import TUNING_FOLDER, Run
-from decentral.results.reading.scenarios import map_base_arms, split_values
+from decentral.results.reading.scenarios import is_sweep, map_base_arms, split_values
 
 
 def read_record(run: Run, arm: str) -> dict[str, Any]:
@@ -32,7 +32,9 @@ def find_criterion(run: Run) -> str | None:
 def read_chosen_values(run: Run, arm: str) -> dict[str, Any]:
     """Return the swept hyperparameters of ``arm`` by their keys."""
     variant = (run.resolved.get("variants") or {}).get(arm, {})
-    return split_values(run.resolved.get("sweep", {}), variant.get("values", {})).hyperparameters
+    # Up to version 0.6.0, a tuning also chose among scenarios, and its final run was then no sweep.
+    sweep = run.resolved["sweep"] if is_sweep(run.resolved) else {}
+    return split_values(sweep, variant.get("values", {})).hyperparameters
 
 
 def find_sample_s(run: Run, arm: str) -> float | None:

@@ -41,13 +41,13 @@ SETTINGS: dict[str, dict[str, Any]] = {
     },
     "movielens": {
         "nodes": 4,
-        "target": 1.8,
+        "target": 2.1,
         "data": {"name": "movielens", "version": "100k", "partition": "by_group"},
         "evaluate": {"scope": "local"},
         "train": {"lr": 0.08, "batch": 2, "local_steps": 200},
         "network": {"name": "star", "fast_mbps": 100, "stragglers": 2, "straggler_factor": 3},
         "compute": {"time_per_step": 0.0005},
-        "run": {"time_limit_s": 5, "test_every_s": 0.1, **STOP},
+        "run": {"time_limit_s": 2, "test_every_s": 0.05, **STOP},
     },
 }
 

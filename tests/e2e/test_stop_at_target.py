@@ -68,7 +68,7 @@ def test_impossible_stop_is_refused(
 
 def test_predictions_and_tuning_jobs_run_to_their_end(tmp_path: Path) -> None:
     assert {job.world.stop_target for job in load(tmp_path, trained=False).jobs} == {None}
-    study = load(tmp_path, "data.validation=0.1", text=f"{EXPERIMENT}[tune]\n")
+    study = load(tmp_path, "data.validation=0.1", "tune.criterion=final_metric")
     assert study.tuning is not None
     assert {job.world.stop_target for job in study.tuning.jobs} == {None}
     best = study.with_best_variants({"dpsgd": study.jobs[0].arm.name})
