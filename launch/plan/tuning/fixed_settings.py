@@ -139,6 +139,8 @@ def _advise(key: str, value: Any, draft: Draft, base: str) -> str:
     """Return a clause that names the line or option that gives the arm ``base`` this ``value``."""
     origin = draft.origins[base].get(key)
     line = f"{key.removesuffix('.name')} = {format_toml_value(value)}"
+    if "/" in line or "\\" in line:  # An anonymous archive could not replace a path within a sentence.
+        line = key
     arm = f"arm {format_toml_value(base)}"
     if origin in ("option", "arm option"):
         return f"remove the option --set that gives {arm} {line}"

@@ -238,7 +238,9 @@ class Search:
         """Yield the arm and the record of each of the ``candidates`` in each scenario."""
         varied = list_varied_values([each.row | each.drawn for each in candidates])
         for scenario in self.scenarios:
-            for candidate in candidates:
+            for row, drawn in candidates:
+                # If all candidates share a value, each scenario keeps its own default for it.
+                candidate = Candidate(row, {key: value for key, value in drawn.items() if key in varied})
                 values = candidate.row | candidate.drawn
                 shown = scenario.values | {key: value for key, value in values.items() if key in varied}
                 name = name_variant(self.base, shown, sweep)
