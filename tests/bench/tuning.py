@@ -27,7 +27,8 @@ ARMS = {
     "EL": ("epidemic", "topology.degree"),
     "Mosaic": ("mosaic", "topology.degree"),
 }
-SHARED = {"seeds": list(range(1, 11)), "tune": {"seeds": [101]}}
+TUNING_SEEDS = [101]
+FINAL_SEEDS = range(1, 11)
 STOP = {"stop_at_target": True, "save_models": False}
 SETTINGS: dict[str, dict[str, Any]] = {
     "digits": {
@@ -71,11 +72,18 @@ def measure(name: str, out: Path, candidates: int | None) -> dict[str, tuple[flo
     for arm, (algorithm, key) in ARMS.items():
         grid = {} if candidates else {"sweep": build_grid(setting, algorithm, key)}
         arms.append({"name": arm, "algorithm": algorithm, **grid})
-    experiment = {"name": name, **SHARED, **setting, "arm": arms}
+    experiment = {"name": name, **setting, "tune": {"seeds": TUNING_SEEDS}, "arm": arms}
     budget = {"tune.candidates": candidates} if candidates else {}
-    run = dc.run(experiment, set=budget, out=out, executor="inline", cores=1, report=False).logs
+    options: dict[str, Any] = {"out": out, "executor": "inline", "cores": 1, "report": False, "reuse": True}
+    variants = dc.run(experiment, set=budget, **options).logs.resolved["variants"]
+    chosen = {arm: variants[arm]["values"] for arm in ARMS}
+    # The final jobs get more time than the tuning jobs, so that every seed reaches the target.
+    fixed = {f'arm."{arm}".{key}': value for arm in ARMS for key, value in chosen[arm].items()}
+    fixed["run.time_limit_s"] = 3 * setting["run"]["time_limit_s"]
+    plain = [{"name": arm, "algorithm": algorithm} for arm, (algorithm, _) in ARMS.items()]
+    run = dc.run({"name": name, **setting, "arm": plain}, seeds=FINAL_SEEDS, set=fixed, **options).logs
     times = time_to_target(run, setting["target"]).groupby("arm", observed=True)["time_s"].mean()
-    return {arm: (times[arm], [*run.resolved["variants"][arm]["values"].values()]) for arm in ARMS}
+    return {arm: (times[arm], [*chosen[arm].values()]) for arm in ARMS}
 
 
 def main() -> None:
