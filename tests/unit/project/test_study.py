@@ -191,6 +191,11 @@ def quote_movielens() -> Iterator[str]:
     yield "{:.0f} rounds old without stragglers, and {:.0f} rounds old with them".format(*ages)
 
 
+def quote_mosaic_movielens() -> Iterator[str]:
+    whole, split = (read_values("mosaic-fig4-movielens", arm, "node_avg") for arm in ("K = 1 (EL)", "K = 16"))
+    yield f"the RMSE of {fmean(whole):.2f} changes by only {format_mean(subtract(split, whole), 3)}"
+
+
 def quote_argus() -> Iterator[str]:
     name = "example-argus"
     for label, arm in {"none": "No defense", "Multi-Krum": "Multi-Krum", "Argus": "Argus"}.items():
@@ -245,6 +250,7 @@ PAGES = {
     quote_send_queue: "docs/results/divshare.md",
     quote_aws_movielens: "docs/results/divshare.md",
     quote_movielens: "docs/results/divshare.md",
+    quote_mosaic_movielens: "docs/results/mosaic.md",
     quote_argus: "docs/results/attacks.md",
     quote_examples: "examples/README.md",
     quote_measured_receivers: "examples/README.md",
