@@ -138,6 +138,18 @@ def processes_need_linux() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def train_at_once() -> Iterator[None]:
+    """Keep the machine's load from deciding whether the nodes in this process postpone their training.
+
+    That decision changes no result, but it changes what a checkpoint holds. The conformance tests always
+    postpone.
+    """
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr("decentral.node.postponed.MIN_TRAINING_S", float("inf"))
+        yield
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Move all but the first case of a ``slow_repeats`` or ``exhaustive_repeats`` test to that tier.

@@ -218,12 +218,12 @@ def test_documented_sweep_examples_are_valid(tmp_path: Path) -> None:
     (tmp_path / "rates.toml").write_text(base, encoding="utf-8")
     assert len(expand_draft(read_experiment(tmp_path / "rates.toml")).arms) == 6
     table = merge_tables(tomllib.loads(base), tomllib.loads(added))
-    overrides = [f"data.validation={table['data']['validation']}", f"tune.seeds={table['tune']['seeds']}"]
+    overrides = [f"tune.seeds={table['tune']['seeds']}"]
     for line in re.findall(r"rates\.toml --set ('[^']+'|\S+)", page):
         overrides.append(line.strip("'"))
         if "sweep" in line:
             assert len(expand_draft(read_experiment(tmp_path / "rates.toml", overrides)).arms) == 4
-    command = ["validate", str(tmp_path / "rates.toml"), "--set", overrides[0], "--set", overrides[1]]
+    command = ["validate", str(tmp_path / "rates.toml"), "--set", overrides[0]]
     result = CliRunner().invoke(app, command)
     assert result.exit_code == 0, result.output
     assert "validation split: 18 jobs (6 arms, seeds 101, 102, 103)" in result.output
