@@ -398,7 +398,32 @@ def _describe_ranking(run: Run) -> str:
     target = find_target(run)
     if target is None or has_too_few_evaluations(run):
         return ""
-    return describe_ranking(run, _describe_goal(run, target.value))
+    goal = _describe_goal(run, target.value)
+    return describe_ranking(run, goal) or _describe_fastest_by_scenario(run, goal)
+
+
+def _describe_fastest_by_scenario(run: Run, goal: str) -> str:
+    """Count the scenarios that each arm wins in the time to ``goal``, if the arms were tuned for that time.
+
+    The result is empty for other runs, and for stopped jobs, which ``_describe_sweep`` ranks by their time.
+    """
+    if find_criterion(run) != "time_to_target" or run.stopped_jobs or _count_seeds(run) < MIN_SEEDS_FOR_CI:
+        return ""
+    groups = group_by_scenario(run).values()
+    if has_hyperparameters(run) or max(map(len, groups)) < 2:
+        return ""
+    wins = Counter[str]()
+    for trials in groups:
+        arms = {trial.name: trial.arm for trial in trials}
+        winner = find_winners(run, arms).get("time_to_target")
+        if winner is not None:
+            wins[arms[winner]] += 1
+    if not wins:
+        return f"No arm is named the fastest to {goal} in any of the {len(groups)} scenarios."
+    (first, count), *others = wins.most_common()
+    clauses = [f"{first} is the fastest to {goal} in {count} of the {len(groups)} scenarios"]
+    clauses += [f"{arm} in {count}" for arm, count in others]
+    return f"{join_with_and(clauses)}, with a significant lead."
 
 
 def _describe_sweep(run: Run, place: str = "") -> str:

@@ -194,6 +194,16 @@ def quote_movielens() -> Iterator[str]:
 def quote_mosaic_movielens() -> Iterator[str]:
     whole, split = (read_values("mosaic-fig4-movielens", arm, "node_avg") for arm in ("K = 1 (EL)", "K = 16"))
     yield f"the RMSE of {fmean(whole):.2f} changes by only {format_mean(subtract(split, whole), 3)}"
+    for degree in ("2", "8", "16"):
+        where = {"topology.degree": degree}
+        errors, distances = (
+            [read_values("mosaic-fig6-movielens", arm, column, where) for arm in ("K = 16", "K = 1 (EL)")]
+            for column in ("node_avg", "consensus")
+        )
+        rises = [100 * (ours / theirs - 1) for ours, theirs in zip(*distances, strict=True)]
+        yield format_row(
+            degree, format_mean(errors[1], 3), format_mean(subtract(*errors), 3), format_mean(rises)
+        )
 
 
 def quote_argus() -> Iterator[str]:
