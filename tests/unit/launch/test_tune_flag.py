@@ -385,16 +385,16 @@ def test_one_set_of_values_serves_new_scenarios_and_new_arms_are_tuned_in_the_ea
 @pytest.mark.slow
 def test_scenarios_that_were_tuned_for_the_time_are_ranked_by_it():
     """One model of EL travels for 6 s or more. By then, a node that trains alone has reached the target."""
-    text = f"""
+    text = """
         nodes = 4
         seeds = [1, 2, 3]
         target = 0.5
         data = "digits"
-        train = {{ lr = 0.1, batch = 8, local_steps = 16 }}
-        network = {{ name = "star", tcp = false }}
-        run = {{ time_limit_s = 12, test_every_s = 0.5 }}
-        tune = {{ seeds = [7], candidates = 2 }}
-        arm = [{{ algorithm = "epidemic" }}, {{ algorithm = "alone" }}]
+        train = { lr = 0.1, batch = 8, local_steps = 16 }
+        network = { name = "star", tcp = false }
+        run = { time_limit_s = 12, test_every_s = 0.5 }
+        tune = { seeds = [7], candidates = 2 }
+        arm = [{ algorithm = "epidemic" }, { algorithm = "alone" }]
         sweep."network.fast_mbps" = [0.02, 0.03]
     """
     headline = build_headline(run(text, tune=True).logs)
