@@ -29,7 +29,7 @@ def find_overlaps(sweep: Table) -> Iterator[str]:
 def unite_sweeps(sweeps: Sequence[Table]) -> Table:
     """Return the entries that any arm varies, including the values at which other arms are held.
 
-    If the arms combine a key with different other keys, each of these keys gets an entry of its own.
+    If the arms combine a key with different other keys, each of these keys gets a separate entry.
     """
     sweeps = _align_entries(sweeps)
     varied = _unite_values(map(select_varied_entries, sweeps))

@@ -1,7 +1,7 @@
 """List the files of a finished run, by what an archive does with them.
 
 An anonymous archive holds only the files that this module knows. A file that a later release adds to run
-folders is therefore left out, and the user is told so.
+folders is therefore left out, and the command says so.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _DISPENSABLE_FILE = re.compile(
     rf"|^({TUNING}/)?(figures/|files/resolved-before-|report\.html$|(summary|recorded)\.csv$"
     r"|(live|detached|stop|tracking)\.json$|(launcher|tracking)\.log$)"
 )
-"""The files of decentral that an anonymous archive omits or writes anew, without telling the user."""
+"""The files of decentral that an anonymous archive omits or rewrites, without telling the user."""
 
 
 @dataclass(frozen=True)

@@ -58,7 +58,7 @@ def build_chosen_table(run: Run) -> Table:
     rows = []
     for arm in run.arms:
         sample_s = find_sample_s(run, arm)
-        # With so many digits, a round takes the same number of nanoseconds again.
+        # With this many digits, a round takes the same number of nanoseconds again.
         time_text = DASH if sample_s is None else f"{sample_s:.13g}"
         rows.append([Cell(arm), Cell(format_chosen_values(run, arm) or DASH), Cell(time_text)])
     return Table(["arm", "chosen values", "compute.time_per_sample"], rows, 2)

@@ -249,7 +249,7 @@ class Search:
                 yield arm, Variant(arm=self.base, values=shown, tuning=tuning)
 
     def _find_edges(self, candidate: Candidate) -> dict[str, Any]:
-        """Return the keys in which ``candidate`` lies at an end of the search space, each with that end."""
+        """Return the keys in which ``candidate`` is at an end of the search space, each with that end."""
         axes = dict(self._list_axes(candidate.row).values())
         natural_limits = [0, 1, self._smallest.center.arm.nodes - 1]
         for grid in self._grids:
