@@ -83,10 +83,29 @@ def test_example_is_short(name: str) -> None:
     assert sum(map(bool, source.splitlines()[imports[-1].lineno :])) <= LONGER_EXAMPLES.get(name, MAX_LINES)
 
 
-def test_the_guide_shows_the_files_as_they_are() -> None:
+def test_the_guide_shows_the_example_as_it_is() -> None:
     assert f"```python\n# dfedsam.py\n{read_source('dfedsam')}```" in GUIDE
-    experiment = (ROOT / "examples" / "dfedsam" / "experiment.toml").read_text(encoding="utf-8")
-    assert f"```toml\n# experiment.toml\n{experiment}```" in GUIDE
+
+
+@pytest.mark.slow
+def test_the_asynchronous_algorithms_of_the_guide_mix_their_models(tmp_path: Path) -> None:
+    """Each node has two classes, so it can exceed 20 % only through the models of other nodes."""
+    blocks = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+    (tmp_path / "guide_gossip.py").write_text("\n".join(blocks[:-1]), encoding="utf-8")
+    settings = re.findall(r"```toml\n(.*?)\[\[arm]]", GUIDE, re.DOTALL)[0]
+    names = ("Push", "Wait", "Pull", "Momentum")
+    arms = "".join(f'[[arm]]\nname = "{name}"\nalgorithm = "guide_gossip:{name}"\n' for name in names)
+    (tmp_path / "gossip.toml").write_text(settings + arms, encoding="utf-8")
+    tmp_path.chmod(0o700)
+    overrides = {"data.partition": {"name": "shards", "shards": 1}, "network.stragglers": 0}
+    run = decentral.run(
+        tmp_path / "gossip.toml", seeds=[1], set=overrides, executor="inline", out=tmp_path, report=False
+    )
+    assert (run.summary["node_avg"] > 0.4).all()
+    rounds = run.summary["rounds"]
+    assert rounds["Push"] == rounds["Momentum"] == 50  # 2 s, at 8 steps of 5 ms per round.
+    assert rounds["Wait"] < 50
+    assert rounds["Pull"] < 50
 
 
 def test_the_guide_links_to_the_readme_which_lists_every_example() -> None:
