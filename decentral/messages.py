@@ -11,8 +11,8 @@ round, time_ns, map_hash, age, batch, parts]``, optionally followed by ``label``
 * ``layouts`` has for each fragment its index in ``DTYPES`` (1 byte), its number of dimensions (1 byte) and
   its shape (8 bytes per dimension). It is left out if all fragments are float32 vectors.
 
-The remaining frames hold the fragments' values in C order, either all in one frame or one frame each. These
-frames are left out if the values are in shared memory.
+The remaining frames hold the fragments' values in C order, either all in one frame or one frame each. Between
+hosts, long frames are split. These frames are left out if the values are in shared memory.
 
 Nothing is ever unpickled or evaluated. Input that does not match this format exactly raises ``WireError``
 with a one-word reason, and has no other effect.

@@ -207,6 +207,21 @@ def test_empty_and_largest_payloads_arrive(make: Make, far: bool) -> None:
     assert b.refused == Counter(oversized=1)
 
 
+def test_fragments_of_any_sizes_reach_another_host(make: Make) -> None:
+    """Small fragments are joined and long frames are split, so frames need not end where fragments end."""
+    a, b = make_pair(make, far=True, max_payload_bytes=8 * FRAME_BYTES)
+    small, frame = sockets.SHARED_BYTES // 4 - 1, FRAME_BYTES // 4
+    rng = np.random.default_rng(1)
+    mixed = [rng.choice([0, 1, small, small + 1, frame, frame + 1], rng.integers(1, 5)) for _ in range(20)]
+    for sizes in ([small] * 20, [1, frame], *mixed):
+        sent = [message(0, 0, k, int(size)) for k, size in enumerate(sizes)]
+        a.send([(1, sent)])
+        assert b.inbox.poll(int(1000 * LONG_S))
+        received = b.receive_now()
+        assert not b.refused, sizes
+        assert content(received) == content(sent)
+
+
 def test_sender_refuses_an_oversized_payload(make: Make) -> None:
     a, _ = make_pair(make, far=False, max_payload_bytes=400)
     with pytest.raises(RunFailed, match=r"node 0 sends 404 bytes at once, .* at most 400"):
