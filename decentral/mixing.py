@@ -339,10 +339,18 @@ def ccs_weights(neighbors: NeighborLists) -> tuple[Mapping[int, float], ...]:
     by_degree = sorted(range(n), key=lambda i: -degree[i])
     for d, group in groupby(by_degree, key=lambda i: degree[i]):
         members = list(group)
-        share = {i: (1 - sum(weights[i].values())) / (d - len(weights[i]) + 1) for i in members}
+        # So far, a member has only the weights that its neighbors of higher degree have given it.
+        share = {}
         for i in members:
-            equal_degree_shares = [share[j] for j in neighbors[i] if degree[j] == d] if weights[i] else []
-            weight = min([share[i], *equal_degree_shares])
+            remaining_weight = 1 - sum(weights[i].values())
+            remaining_neighbors = d - len(weights[i])
+            share[i] = remaining_weight / (remaining_neighbors + 1)  # The node keeps one share.
+        for i in members:
+            weight = share[i]
+            has_higher_neighbor = len(weights[i]) > 0
+            if has_higher_neighbor:
+                equal_degree_shares = [share[j] for j in neighbors[i] if degree[j] == d]
+                weight = min([weight, *equal_degree_shares])
             weights[i] |= {j: weight for j in neighbors[i] if degree[j] <= d}
         for i in members:
             for j in neighbors[i]:

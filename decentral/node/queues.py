@@ -124,17 +124,28 @@ class OutQueue:
             at_ns: The time in nanoseconds at which the messages are enqueued. The default is the current
                 time. The time must not be later than the end of the node's next training or wait.
         """
-        postponed = self._communicator.postponed
-        outgoing = postponed.unguard(list(items))
+        # Reading a guarded message would run the node's postponed training, although only its size is needed.
+        outgoing = self._communicator.postponed.unguard(list(items))
         self.count(outgoing)
         if self._copies_messages:
-            distinct = {id(message.values): message for _, message in outgoing}
-            copies = {key: postponed.copy_values(message) for key, message in distinct.items()}
-            outgoing = [(j, m._replace(values=copies[id(m.values)], age=int(m.age))) for j, m in outgoing]
-        if self._labels_roles:
-            is_kept = role == Role.KEEP
-            outgoing = [(j, m._replace(label=(int(role), m.round) if is_kept else ())) for j, m in outgoing]
+            outgoing = self._copy_messages(outgoing)
+        if self._labels_roles and role == Role.KEEP:
+            outgoing = [(j, message._replace(label=(int(role), message.round))) for j, message in outgoing]
+        elif self._labels_roles:
+            outgoing = [(j, message._replace(label=())) for j, message in outgoing]
         self._communicator.put(outgoing, role=role, queue=queue, at_ns=at_ns)
+
+    def _copy_messages(self, outgoing: list[Outgoing]) -> list[Outgoing]:
+        """Return ``outgoing`` with copies of the values. An array for several receivers is copied once."""
+        copies = {}
+        copied = []
+        for receiver, message in outgoing:
+            key = id(message.values)
+            if key not in copies:
+                copies[key] = self._communicator.postponed.copy_values(message)
+            age = int(message.age)  # A header cannot hold a NumPy integer.
+            copied.append((receiver, message._replace(values=copies[key], age=age)))
+        return copied
 
     def stagger(self, items: Iterable[Outgoing]) -> list[Outgoing]:
         """Return ``items`` in an order in which not all nodes send to the same receiver first.

@@ -15,12 +15,19 @@ if TYPE_CHECKING:
 
 
 class _Interruption(NamedTuple):
-    """A wait that a control message has ended, with the periods that lay before it."""
+    """A wait that a control message has ended, with all that is needed to take it back.
+
+    Attributes:
+        start_ns: The start of the wait.
+        end_ns: The end of the wait.
+        first_changed: The index of the first period that recording the wait may have changed.
+        periods_before: The periods from that index on, as they were before the wait.
+    """
 
     start_ns: int
     end_ns: int
-    earlier_count: int
-    last_earlier: list[WaitPeriod]
+    first_changed: int
+    periods_before: list[WaitPeriod]
 
 
 class WaitCauses:
@@ -45,8 +52,7 @@ class WaitCauses:
         interruption, self._interruption = self._interruption, None
         if interruption is None or interruption.end_ns != at_ns:
             return at_ns
-        kept_count = interruption.earlier_count - len(interruption.last_earlier)
-        self._periods[kept_count:] = interruption.last_earlier
+        self._periods[interruption.first_changed :] = interruption.periods_before
         return interruption.start_ns
 
     def add_ended_by_message(self, start_ns: int, end_ns: int, arrived: Sequence[Message], tag: int) -> None:
@@ -57,8 +63,10 @@ class WaitCauses:
         if message is None or message.delays is None:
             self.add("other", start_ns, end_ns)
             return
-        if tag == ANY_TAG and all(each.is_control for each in arrived):
-            self._interruption = _Interruption(start_ns, end_ns, len(self._periods), self._periods[-1:])
+        may_listen_again = tag == ANY_TAG and all(each.is_control for each in arrived)
+        if may_listen_again:
+            first_changed = max(0, len(self._periods) - 1)  # The wait may extend the last period.
+            self._interruption = _Interruption(start_ns, end_ns, first_changed, self._periods[first_changed:])
         sender, queue_ns, network_ns, arrived_ns = message.delays
         started_ns = arrived_ns - network_ns
         stages: dict[WaitCause, int] = {

@@ -189,23 +189,29 @@ class PayloadMemory:
         ]
 
     def _write_entry(self, sender: int, message: Message) -> bool:
-        """Stage ``message``, and return whether there was room for it."""
+        """Stage ``message``. Return False if it is not a vector, or if its entry or the memory is full."""
         _, round_, fragment, values, map_hash, time_ns, kind, sequence, age, _, label, _, _ = message
         offset = _entry_offset(sender, sequence)
         if values.ndim != 1 or offset in self._used_entries:
             return False
+        # The values may be a vector from ``allocate``, or a slice of one.
         block = self._find_block(values.base) or self._find_block(values)
-        if block is not None and not block.is_copy and values.flags.c_contiguous:
-            start = values.ctypes.data - self._address
-        elif block := self._find_block(values) or self._copy_in(sender, values):
-            start = block.start
-        else:
+        is_in_shared_memory = block is not None and not block.is_copy and values.flags.c_contiguous
+        if not is_in_shared_memory:
+            block = self._find_block(values)  # An earlier message may have the same values.
+        if block is None:
+            block = self._copy_in(sender, values)
+        if block is None:
             return False
+        start = block.start
+        if is_in_shared_memory:
+            start = values.ctypes.data - self._address
         layout = start, values.size, DTYPE_CODES[values.dtype], values.flags.writeable
         _ENTRY.pack_into(
             self._entries, offset, _FREE, *layout, round_, fragment, time_ns, kind, age, bool(label), map_hash
         )
-        self._entry_ints[offset // 8] = sequence + 1  # A receiver must never see half an entry.
+        # The marker is written last, so that a receiver never sees half an entry. Zero would mean _FREE.
+        self._entry_ints[offset // 8] = sequence + 1
         self._used_entries.add(offset)
         block.sequences.append(sequence)
         return True

@@ -11,23 +11,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
 from pathlib import Path
-from typing import Any, TypeVar, get_args
+from typing import Any
 
-from pydantic import BaseModel, ValidationError
-from pydantic.fields import FieldInfo
-from pydantic_core import ErrorDetails
+from pydantic import BaseModel
 
 from decentral.errors import (
     ConfigError,
     Problem,
-    Suggestion,
     format_key_path,
     format_problem,
-    format_toml_value,
     merge_arm_problems,
     suggest_choice,
 )
-from decentral.files.old_settings import RETIRED_KEYS
 from decentral.files.text import BACKSLASH_ADVICE, decode_text, describe_syntax_error
 from decentral.launch.experiment.limits import (
     MAX_DEPTH,
@@ -41,7 +36,6 @@ from decentral.launch.experiment.precedence import ArmSettings, Layer, resolve_a
 from decentral.launch.experiment.schema import (
     COMPUTE_TIME_KEYS,
     MAX_NAME_LENGTH,
-    PER_NODE_KEYS,
     Arm,
     ArmHeader,
     Draft,
@@ -58,17 +52,12 @@ from decentral.launch.experiment.tables import (
     merge_tables,
     nest_value,
 )
+from decentral.launch.experiment.validation import validate_table
 
-T = TypeVar("T", bound=BaseModel)
-
-_MAX_PROBLEMS = 100
-"""Maximum number of problems reported per table. Each problem costs a search for similar keys."""
 _KEY = r"(?:[A-Za-z0-9_-]+|\"[^\"\\]*\"|'[^']*')"
 _ASSIGNMENT = re.compile(rf"\s*({_KEY}(?:\.{_KEY})*)\s*=(.*)", re.DOTALL)
 _UNQUOTED_ARM = re.compile(rf"\A\s*arm\.([^\"'\\]+?)\.(?=({'|'.join(Arm.model_fields)}|sweep)\b)")
 """The start of an option such as ``arm.No feedback.train.lr=0.1``."""
-_RENAMED_KEYS = {"timeline.offline": "away"}
-"""Keys that users expect, with the keys that exist instead."""
 
 
 class InvalidDraft(ConfigError):
@@ -149,193 +138,6 @@ def parse_value(text: str) -> Any:
             raise ConfigError(format_problem("--set", text, problem, BACKSLASH_ADVICE)) from error
         return text
     return parsed["value"] if len(parsed) == 1 else text
-
-
-_TOML_TYPE_NAMES = {
-    **dict.fromkeys(("a valid tuple", "a valid array"), "a list"),
-    **dict.fromkeys(("a valid dictionary", "an object"), "a table"),
-    "a valid boolean": "true or false",
-}
-"""The TOML names of types, to replace the names in pydantic's messages."""
-
-
-def format_validation_error(
-    error: ValidationError,
-    model: type[BaseModel],
-    document: object,
-    *,
-    prefix: str = "",
-    known: Iterable[str] = (),
-    hints: Mapping[str, str] | None = None,
-    owner: str = "",
-) -> list[str]:
-    """Convert a pydantic validation error into messages for the user, one per invalid key.
-
-    Args:
-        error: the error that ``model`` raised. The messages keep the order of its entries.
-        model: the model that rejected ``document``.
-        document: the table that was validated.
-        prefix: the dotted key of ``document`` in the experiment file.
-        known: further keys that are valid next to the model's fields, to suggest for misspelled keys.
-        hints: advice for specific unknown keys, such as a paper's parameter that is set elsewhere here.
-        owner: how messages refer to the component whose settings ``document`` holds.
-    """
-    fields = _collect_fields(model, prefix) | dict.fromkeys(known, FieldInfo())
-    problems_by_key: dict[str, tuple[object, list[str], str]] = {}
-    got_list: dict[str, bool] = {}
-    for detail in error.errors(include_url=False)[:_MAX_PROBLEMS]:
-        kind, value, context = detail["type"], detail["input"], detail.get("ctx", {})
-        location = _strip_union_tags(detail["loc"], document, kind)
-        key = format_key_path(prefix, *(name for name in location if name != "settings"))
-        if kind == "refused":
-            if context["key"]:
-                key, value = format_key_path(key, context["key"]), context["value"]
-            expectation, advice = context["expectation"], context["step"]
-        elif kind == "extra_forbidden" and key in RETIRED_KEYS:
-            expectation, advice = "this key no longer exists", "remove it (see the changelog)"
-        elif kind == "extra_forbidden":
-            expectation = "is not a known key"
-            advice = (hints or {}).get(str(location[-1])) or _suggest_key(key, fields, everywhere=bool(known))
-            if owner and len(location) == 1 and advice.startswith(("remove it", "use one of")):
-                expectation = f"{owner} has no such setting"
-        else:
-            value = None if kind == "missing" else value
-            expectation, advice = _format_expectation(detail), _suggest_fix(detail, key, fields)
-            if kind == "missing" and owner:  # The line is not valid beside the component's name.
-                advice = f'in the table {prefix} = {{ name = "...", ... }}, {advice}'
-        got_list[key] = got_list.get(key, True) and _is_list_for_one_value(key, detail)
-        _, texts, previous_advice = problems_by_key.setdefault(key, (value, [], advice))
-        if expectation not in texts:  # each member of a union reports its own error
-            texts.append(expectation.removeprefix("must be ") if texts else expectation)
-        problems_by_key[key] = value, texts, advice if isinstance(advice, Suggestion) else previous_advice
-    for key in filter(got_list.get, got_list):
-        value, texts, _ = problems_by_key[key]
-        expectation = f"{' or '.join(texts)}, because all nodes have the same value"
-        problems_by_key[key] = value, [expectation], _suggest_instead_of_list(key)
-    suggested = {advice.name for _, _, advice in problems_by_key.values() if isinstance(advice, Suggestion)}
-    return [
-        format_problem(key, value, " or ".join(texts), advice)
-        for key, (value, texts, advice) in problems_by_key.items()
-        if value is not None or key not in suggested  # A misspelled key is not also missing.
-    ]
-
-
-def _is_list_for_one_value(key: str, detail: ErrorDetails) -> bool:
-    """Return whether a validation error comes from a list that looks like one value per node."""
-    value, kind = detail["input"], detail["type"]
-    return (
-        isinstance(value, list)
-        and len(value) > 1
-        and (kind.endswith("_type") or kind == "literal_error")
-        and key.startswith(("train.", "data.", "compute.", "algorithm.", "fragments.", "privacy."))
-        and not key.endswith("]")
-        and key not in PER_NODE_KEYS
-    )
-
-
-def _suggest_instead_of_list(key: str) -> str:
-    """Return advice for ``key``, which has a list although it cannot differ between nodes."""
-    if key.startswith("compute."):
-        return "to make some nodes slower, use compute.slow_nodes, or compute_factor in a [[timeline]] period"
-    return (
-        f'use one value, or write "{key}" = [...] in [sweep] to compare the values (only '
-        f"{' and '.join(PER_NODE_KEYS)} accept a value per node)"
-    )
-
-
-def validate_table(
-    model: type[T], table: Mapping[str, Any], known: Iterable[str] = ()
-) -> tuple[T | None, list[str]]:
-    """Validate the TOML ``table`` with the pydantic ``model``.
-
-    Return ``(instance, [])`` if the table is valid, and ``(None, error messages)`` otherwise. ``known`` lists
-    further valid keys, which the messages can suggest for a misspelled key.
-    """
-    try:
-        return model.model_validate(table), []
-    except ValidationError as error:
-        return None, format_validation_error(error, model, table, known=known)
-
-
-def _collect_fields(model: type[BaseModel], path: str) -> dict[str, FieldInfo]:
-    """Return all fields of the pydantic ``model``, including those of nested models.
-
-    The result maps dotted keys, such as ``train.lr``, to fields. ``path`` is the prefix of all keys.
-    """
-    fields = {}
-    for name, field in model.model_fields.items():
-        if name != "settings":
-            fields[format_key_path(path, field.alias or name)] = field
-            for inner in (field.annotation, *get_args(field.annotation)):
-                if isinstance(inner, type) and issubclass(inner, BaseModel):
-                    fields |= _collect_fields(inner, format_key_path(path, name))
-    return fields
-
-
-def _strip_union_tags(loc: tuple[int | str, ...], document: object, kind: str) -> tuple[int | str, ...]:
-    """Shorten the location ``loc`` of a pydantic error to the keys that lead to the value in ``document``.
-
-    For a field with a union type, pydantic appends the name of a member type, as in ``("lr", "float")``. That
-    name is not a key, so it is removed. If the error's ``kind`` is ``"missing"``, the name of the missing key
-    is kept.
-    """
-    current: Any = document
-    for number, segment in enumerate(loc):
-        try:
-            current = current[segment]
-        except (KeyError, IndexError, TypeError):  # a union's tag, or a missing key
-            return (*loc[:number], loc[-1]) if kind == "missing" else loc[:number]
-    return loc
-
-
-def _format_expectation(detail: ErrorDetails) -> str:
-    """Reword pydantic's message so that it can follow the key, as in "must be a list"."""
-    if detail["type"] == "missing":
-        return "is required"
-    text = re.sub(r"^\w+ should", "must", detail["msg"]).partition(" or instance of ")[0]
-    text = text.replace(" after validation", "")
-    for pydantic_name, toml_name in _TOML_TYPE_NAMES.items():
-        text = text.replace(pydantic_name, toml_name)
-    return text
-
-
-def _suggest_fix(detail: ErrorDetails, key: str, fields: Mapping[str, FieldInfo]) -> str:
-    """Return advice for fixing a validation error: the closest valid option, or an example value."""
-    kind, value = detail["type"], detail["input"]
-    options = re.findall(r"'([^']*)'", detail["ctx"]["expected"]) if kind == "literal_error" else []
-    if isinstance(suggestion := suggest_choice(value, options), Suggestion):
-        return suggestion
-    if isinstance(value, str) and kind.endswith("_type") and re.fullmatch(r"-?[\d.]+|true|false", value):
-        return f"remove the quotes: {value}"
-    path = re.sub(r"\[\d+\]", "", key)
-    field, name = fields.get(path, FieldInfo()), path.rpartition(".")[2]
-    members = [data for member in get_args(field.annotation) for data in getattr(member, "__metadata__", ())]
-    examples = [each for data in (field, *members) for each in getattr(data, "examples", None) or ()]
-    if isinstance(field.default, bool | int | float | str | tuple) and field.default != "":
-        examples.append(field.default)
-    if examples == ["NAME"]:
-        return 'write name = "..." with a name from decentral list'
-    if examples:
-        return f"write for example {name} = {format_toml_value(examples[0])}"
-    return f"add {name}" if kind == "missing" else "correct the value"
-
-
-def _suggest_key(key: str, fields: Iterable[str], *, everywhere: bool) -> str:
-    """Return advice for the unknown ``key``, such as "did you mean train.batch?".
-
-    ``fields`` holds all valid dotted keys. A similar name is searched first in the table that contains
-    ``key``, and then in all tables if ``everywhere`` is true. If no name is similar, the advice lists the
-    valid keys of the table that contains ``key``.
-    """
-    if (existing := _RENAMED_KEYS.get(re.sub(r"\[\d+\]", "", key))) is not None:
-        return Suggestion.of(existing)
-    table, _, name = key.rpartition(".")
-    siblings = [path for path in fields if path.rpartition(".")[0] == table]
-    for paths, cutoff in ((siblings, 0.65), (fields if everywhere else (), 0.85)):
-        paths_by_name = {path.rpartition(".")[2]: path for path in paths}
-        for match in difflib.get_close_matches(name, paths_by_name, n=1, cutoff=cutoff):
-            return Suggestion.of(paths_by_name[match])
-    return suggest_choice(None, siblings)
 
 
 BUILT_IN_EXPERIMENTS_FOLDER = Path(__file__).resolve().parents[1] / "experiments"
@@ -492,29 +294,29 @@ def _build_draft(
         {"name": _default_arm_name([*files, table, *options]), **table}
         for table in _arm_tables(listed_arms, problems) or [{}]
     ]
-    seeds = (1,) if header is None else header.seeds
-    key, value = ("seeds", seeds) if len(seeds) > len(arm_tables) else ("arm", arm_tables)
-    check_job_count(key, value, len(arm_tables), len(seeds))
+    _check_size(arm_tables, header)
     problems += _find_unknown_arms(arm_tables, changes)
-    selected = _select_tables(arm_tables, only) or arm_tables
+    selected = _select_tables(arm_tables, only)
     resolved = _resolve_arms(files, selected, changes, problems)
     sweeps = [each.grids for each in resolved]
     problems += [problem for sweep in sweeps for problem in find_overlaps(sweep)]
     swept = unite_sweeps(sweeps)
     first_tables = [each.build_table(_first_sweep_values(each.grids)) for each in resolved]
-    missing = find_missing_keys(first_tables)
+    # Example values stand in for the missing keys, so that the other keys can be checked.
+    examples = find_missing_keys(first_tables)
     arms: list[Arm] = []
     problems_by_arm: dict[str, list[str]] = {}
     for label, table, settings in zip(arm_labels(first_tables), first_tables, resolved, strict=True):
-        arm, arm_problems = validate_arm(merge_dotted(table, missing))
+        arm, arm_problems = validate_arm(merge_dotted(table, examples))
         problems_by_arm[label] = [*settings.problems, *_find_two_compute_times(settings.grids), *arm_problems]
-        arms += [arm] if arm is not None else []
+        if arm is not None:
+            arms.append(arm)
     problems += [
         *merge_arm_problems(problems_by_arm),
         *find_duplicate_names(arms),
         *_find_unused_recipients(arms, changes, swept),
     ]
-    problems += describe_missing_keys(missing, problems, source)
+    problems += describe_missing_keys(examples, problems, source)
     if problems or header is None:
         error = InvalidDraft(list(dict.fromkeys(problems)))
         error.arms, error.sweep = first_tables, swept
@@ -536,15 +338,28 @@ def _build_draft(
     )
 
 
-def _select_tables(arm_tables: Sequence[Table], names: Sequence[str]) -> list[Table]:
-    """Return the arms that have one of the ``names``, or that may have a variant such as ``EL lr=0.1``."""
+def _check_size(arm_tables: Sequence[Table], header: Header | None) -> None:
+    """Raise ``ConfigError`` if there are too many jobs. The error names the longer of the two lists."""
+    seeds = (1,) if header is None else header.seeds
+    if len(seeds) > len(arm_tables):
+        check_job_count("seeds", seeds, len(arm_tables), len(seeds))
+    else:
+        check_job_count("arm", arm_tables, len(arm_tables), len(seeds))
+
+
+def _select_tables(arm_tables: Sequence[Table], names: Sequence[str]) -> Sequence[Table]:
+    """Return the arms that have one of the ``names``, or that may have a variant such as ``EL lr=0.1``.
+
+    If there is no such arm, return all arms. A later check then reports the unknown names.
+    """
     known = [table["name"] for table in arm_tables]
     variants = [name for name in names if name not in known and "=" in name]
-    return [
-        table
-        for table in arm_tables
-        if table["name"] in names or any(name.startswith(f"{table['name']} ") for name in variants)
-    ]
+    selected = []
+    for table in arm_tables:
+        has_variant = any(name.startswith(f"{table['name']} ") for name in variants)
+        if table["name"] in names or has_variant:
+            selected.append(table)
+    return selected or arm_tables
 
 
 def _resolve_arms(

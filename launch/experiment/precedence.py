@@ -154,24 +154,41 @@ def _narrow(line: str, rows: list[Any], values: Table, table: Table) -> list[Any
     if not any(key.partition(".")[0] in values for key in keys):
         return rows
     assignments = _list_assignments(line, rows)
-    fixed = {key: value for key in keys if _is_whole(value := look_up(values, key))}
-    if len(rows) == 1:
-        held = merge_tables(merge_dotted(table, assignments[0]), values)
-        kept = [assignments[0] | {key: new for key in keys if (new := look_up(held, key)) is not None}]
+    given = {key: look_up(values, key) for key in keys}
+    fixed = {key: value for key, value in given.items() if _replaces_swept_value(value)}
+    if len(rows) == 1:  # A single row is like ordinary values, which later values can change in part.
+        kept = [_update_row(assignments[0], values, table)]
     elif len(fixed) == len(keys):
         kept = [fixed]
     else:
-        kept = [each for each in assignments if all(_is_same(key, each[key], fixed[key]) for key in fixed)]
+        kept = [row for row in assignments if _has_values(row, fixed)]
     if not kept:
         key = next(iter(fixed))
         problem = f'no row of the sweep entry "{line}" has this value'
         advice = "use the values of one row, add a row, or remove this setting"
         raise ConfigError(format_problem(key, fixed[key], problem, advice))
-    for key, value in _find_overridden(values, [merge_dotted(table, each) for each in kept]):
+    kept_tables = [merge_dotted(table, row) for row in kept]
+    overridden = next(_find_overridden(values, kept_tables), None)
+    if overridden is not None:
+        key, value = overridden
         problem = f'the sweep entry "{line}" would replace this value'
         advice = f"write the value in the rows of that entry, or set the whole of {line}"
         raise ConfigError(format_problem(key, value, problem, advice))
-    return [[*each.values()] if len(keys) > 1 else each[keys[0]] for each in kept]
+    if len(keys) == 1:
+        return [row[keys[0]] for row in kept]
+    return [list(row.values()) for row in kept]
+
+
+def _update_row(row: Table, values: Table, table: Table) -> Table:
+    """Return ``row``, which maps dotted keys to values, with the changes that ``values`` make to it."""
+    table_with_row = merge_dotted(table, row)
+    changed_table = merge_tables(table_with_row, values)
+    updated = dict(row)
+    for key in row:
+        value = look_up(changed_table, key)
+        if value is not None:
+            updated[key] = value
+    return updated
 
 
 def _list_assignments(line: str, rows: Sequence[Any]) -> list[Table]:
@@ -180,13 +197,16 @@ def _list_assignments(line: str, rows: Sequence[Any]) -> list[Table]:
     return [dict(zip(keys, row if len(keys) > 1 else [row], strict=True)) for row in rows]
 
 
-def _is_whole(value: Any) -> bool:
-    """Return whether ``value`` is set, and is more than a part of a table."""
-    return "name" in value if isinstance(value, Mapping) else value is not None
+def _replaces_swept_value(value: Any) -> bool:
+    """Return whether ``value`` is set. A table without a name only changes some settings of a component."""
+    if isinstance(value, Mapping):
+        return "name" in value
+    return value is not None
 
 
-def _is_same(key: str, first: Any, second: Any) -> bool:
-    return bool(expand_shorthand(first, key) == expand_shorthand(second, key))
+def _has_values(row: Table, values: Table) -> bool:
+    """Return whether ``row`` has all these ``values``, even if one of them is written as a shorthand."""
+    return all(expand_shorthand(row[key], key) == expand_shorthand(values[key], key) for key in values)
 
 
 def _find_overridden(values: Table, tables: Sequence[Table]) -> Iterator[tuple[str, Any]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from itertools import product
 from math import prod
 from typing import Any
@@ -92,33 +92,69 @@ def _expand_sweep(draft: Draft) -> tuple[tuple[Arm, ...], dict[str, Variant]]:
     Returns:
         The generated arms, and the original arm and the swept values of each, by its name.
     """
-    unused_keys = [*_find_unused_keys(draft)] or [*_find_unused_own_keys(draft)]
-    if problems := [*unused_keys, *_find_tuning_problems(draft)]:
-        raise ConfigError(problems)
+    _check_sweep(draft)
     grids = [_grid(base, sweep) for base, sweep in zip(draft.arms, draft.sweeps, strict=True)]
-    seeds = max(len(draft.seeds), 0 if draft.tune is None else len(draft.tune.seeds))
-    check_job_count("sweep", draft.sweep, sum(prod(map(len, grid)) for grid in grids), seeds)
+    _check_size(draft, grids)
     arms: list[Arm] = []
     variants: dict[str, Variant] = {}
     problems_by_arm: dict[str, list[str]] = {}
-    swept = {key for line in draft.sweep for key in split_sweep_keys(line)}
-    for base, table, sweep, grid in zip(draft.arms, draft.tables, draft.sweeps, grids, strict=True):
-        # The name of an arm shows the scenario at which it is held, but no held hyperparameter.
-        lines = [*select_varied_entries(sweep), *filter(is_scenario, draft.sweep)]
-        named = {key for line in lines for key in split_sweep_keys(line)}
+    for base, table, own_sweep, grid in zip(draft.arms, draft.tables, draft.sweeps, grids, strict=True):
+        keys_in_name = _list_keys_in_name(own_sweep, draft.sweep)
+        recorded_keys = keys_in_name | _list_keys(draft.sweep)
         for combination in product(*grid):
-            assigned = {key: value for assignment in combination for key, value in assignment.items()}
-            values = {key: value for key, value in assigned.items() if key in swept | named}
-            shown = {key: value for key, value in values.items() if key in named}
-            settings = merge_dotted(table, {"name": name_variant(base.name, shown, draft.sweep), **assigned})
+            values: dict[str, Any] = {}
+            for assignment in combination:
+                values.update(assignment)
+            name = name_variant(base.name, _select_values(values, keys_in_name), draft.sweep)
+            settings = merge_dotted(table, {"name": name, **values})
             arm, arm_problems = validate_arm(settings)
             problems_by_arm[f'arm "{settings["name"]}"'] = arm_problems
             if arm is not None:
                 arms.append(arm)
-                variants[arm.name] = Variant(arm=base.name, values=values)
-    if problems := merge_arm_problems(problems_by_arm) + find_duplicate_names(arms):
+                variants[arm.name] = Variant(arm=base.name, values=_select_values(values, recorded_keys))
+    problems = merge_arm_problems(problems_by_arm) + find_duplicate_names(arms)
+    if problems:
         raise ConfigError(problems)
     return tuple(arms), variants
+
+
+def _check_sweep(draft: Draft) -> None:
+    """Raise ``ConfigError`` if a swept key applies to no arm, or if the tuning is impossible."""
+    problems = list(_find_unused_keys(draft))
+    if not problems:
+        problems += _find_unused_own_keys(draft)
+    problems += _find_tuning_problems(draft)
+    if problems:
+        raise ConfigError(problems)
+
+
+def _check_size(draft: Draft, grids: Sequence[list[list[dict[str, Any]]]]) -> None:
+    """Raise ``ConfigError`` if the ``grids`` of the arms give too many jobs."""
+    arm_count = sum(prod(map(len, grid)) for grid in grids)
+    seed_count = len(draft.seeds)
+    if draft.tune is not None:
+        seed_count = max(seed_count, len(draft.tune.seeds))
+    check_job_count("sweep", draft.sweep, arm_count, seed_count)
+
+
+def _list_keys_in_name(own_sweep: Mapping[str, Any], united_sweep: Mapping[str, Any]) -> set[str]:
+    """Return the keys whose values appear in the names of one arm's variants.
+
+    These are the keys that the arm varies, and the keys of the experiment's scenarios, such as its networks.
+    A hyperparameter that only other arms vary is left out.
+    """
+    varied_entries = select_varied_entries(own_sweep)
+    scenario_entries = filter(is_scenario, united_sweep)
+    return _list_keys(varied_entries) | _list_keys(scenario_entries)
+
+
+def _list_keys(entries: Iterable[str]) -> set[str]:
+    """Return the keys of these ``entries`` of a sweep. An entry has several keys if they vary together."""
+    return {key for entry in entries for key in split_sweep_keys(entry)}
+
+
+def _select_values(values: Mapping[str, Any], keys: set[str]) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if key in keys}
 
 
 def tuning_experiment(experiment: Experiment) -> Experiment:

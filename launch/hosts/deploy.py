@@ -36,10 +36,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import chain, count
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO, TypeAlias, TypeVar
 
 from packaging.utils import canonicalize_name
 
@@ -74,6 +73,8 @@ from decentral.launch.user_code.user_modules import UserModules, folder_variable
 from decentral.notes import Note
 
 T = TypeVar("T")
+Copies: TypeAlias = dict[str, tuple[str, Files]]
+"""The target folder and the files of each thing that is copied to a host, by the thing's name."""
 
 CODE, PACKAGES, EXTRAS, DATASETS = "the code", "the environment", "the experiment's packages", "datasets"
 """The things that can be copied to a host, as they are named in messages to the user."""
@@ -188,99 +189,140 @@ class DeploymentPlan:
     missing_files: Sequence[str] = ()
 
 
+@dataclass(kw_only=True)
+class _PackagePlan:
+    """The fields of a ``DeploymentPlan`` and of its ``HostPaths`` that concern packages."""
+
+    versions: Mapping[str, str]
+    unmet_requirements: Sequence[str]
+    folder: str | None = None
+    pip: bool = False
+    extras: ExtraPackages | None = None
+    extras_folder: str | None = None
+    copies: Copies = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)
+
+
+@dataclass
+class _DatasetPlan:
+    """The folder of each built-in dataset on a host, the copies that are needed, and their sizes."""
+
+    folders: dict[str, str] = field(default_factory=dict)
+    copies: Copies = field(default_factory=dict)
+    missing_bytes: dict[str, int] = field(default_factory=dict)
+
+
 def plan_host(kind: HostKind, host: Host, facts: Mapping[str, Any], software: Software) -> DeploymentPlan:
     """Decide which code, packages and datasets must be copied to or installed on ``host``.
 
     ``software`` is what a run needs. ``facts`` describes what the host already has (see ``probe.look``).
     """
-    folder, code = facts["folder"], str(software.root)
-    copied = not facts["sees_code"] or ":" in code
-    problems: list[str] = []
-    copies: dict[str, tuple[str, Files]] = {}
-    if copied:
+    folder = facts["folder"]
+    code = str(software.root)
+    copies: Copies = {}
+    code_is_copied = not facts["sees_code"] or ":" in code  # A colon separates the folders of PYTHONPATH.
+    if code_is_copied:
         code, copies = _plan_code(facts, software)
-    packages, pip = None, False
-    versions = {name: version for name, version in facts["packages"].items() if name in software.versions}
+    packages = _plan_packages(kind, host, facts, software)
+    data, data_copy = _plan_data(host, facts, software)
+    sends_data = bool(data_copy)
+
+    needed_datasets: list[Dataset] = []
+    if not sends_data:  # The copy of --send-data includes the built-in datasets.
+        needed_datasets += software.needed_data.datasets
+    if code_is_copied:
+        needed_datasets += software.own_datasets
+    datasets = _plan_datasets(facts, needed_datasets)
+    # A host without nodes must not stop the run. If an observer fails there, its job moves elsewhere.
+    has_nodes = bool(host.share)
+    skips_datasets = not has_nodes and any(_check_disk_space(facts, software, packages, datasets))
+    if skips_datasets:
+        datasets = _plan_datasets(facts, ())
+    copies |= packages.copies | data_copy | datasets.copies
+
+    module_folders, working_folder = _locate_project(software.user_modules, code if code_is_copied else None)
+    paths = HostPaths(
+        python=facts["executable"],
+        code=code,
+        folder=folder,
+        packages=packages.folder,
+        data=data,
+        cache=None if host.folder is None else f"{folder}/{remote.CACHE_FOLDER}",
+        module_folders=module_folders,
+        code_is_copied=code_is_copied,
+        extras=packages.extras_folder,
+        datasets=datasets.folders,
+        working_folder=working_folder,
+        sends_data=sends_data,
+    )
+
+    refusals, missing_files = find_missing_files(
+        host, facts, software.user_modules, data, copied=code_is_copied
+    )
+    lacking = list(copies)
+    if packages.pip:
+        lacking.append(PACKAGES)
+    obstacles = list(_find_obstacles(kind, folder, lacking, facts))
+    problems = [*packages.problems, *_find_data_problems(host, facts, data), *refusals, *obstacles]
+    if not obstacles:  # The free space of a folder that cannot be used does not matter.
+        problems += _check_disk_space(facts, software, packages, datasets)
+    return DeploymentPlan(
+        host=host,
+        paths=paths,
+        copies=copies,
+        pip=packages.pip,
+        versions=packages.versions,
+        problems=problems,
+        platform=Platform.from_facts(facts),
+        extras=packages.extras,
+        warning=facts.get("permission_warning"),
+        unmet_requirements=packages.unmet_requirements,
+        dataset_bytes=datasets.missing_bytes,
+        skips_datasets=skips_datasets,
+        missing_files=missing_files,
+    )
+
+
+def _plan_packages(kind: HostKind, host: Host, facts: Mapping[str, Any], software: Software) -> _PackagePlan:
+    """Decide how ``host`` gets the packages that decentral requires, and any extra packages."""
+    host_platform = Platform.from_facts(facts)
     # Compiled packages may need the launcher's version of the C library, or a newer one.
     libc_is_recent = _parse_version(facts["libc"]) >= _parse_version(platform.libc_ver()[1])
     compatible = libc_is_recent and facts["soabi"] == sysconfig.get_config_var("SOABI")
-    host_platform, needs, base = Platform.from_facts(facts), software.needed_modules, software.installed
-    if not compatible:  # dependencies differ between platforms
-        base = resolve_dependencies(software.required, host_platform.markers)
-        needs = [need.for_platform(host_platform.markers, base) for need in needs]
-    unmet_requirements = software.find_missing(versions)
-    if host.python is not None and not unmet_requirements:
+    required = software.installed
+    needs = software.needed_modules
+    if not compatible:  # Dependencies differ between platforms.
+        required = resolve_dependencies(software.required, host_platform.markers)
+        needs = [need.for_platform(host_platform.markers, required) for need in needs]
+
+    versions = {name: version for name, version in facts["packages"].items() if name in software.versions}
+    plan = _PackagePlan(versions=versions, unmet_requirements=software.find_missing(versions))
+    if host.python is not None and not plan.unmet_requirements:
         # The user's environment keeps its own versions, and gets only what the run cannot start without.
         needs = [need for need in needs if need.certain and need.module not in facts["modules"]]
     elif versions != software.versions:
         name = _choose_name(software.environment_name(facts["soabi"], facts["libc"]), facts)
-        packages = f"{folder}/{name}"
-        versions = software.versions  # pip installs the same releases, but perhaps other builds
-        pip = not compatible and name not in facts["environments"]
-        if compatible and name not in facts["environments"]:
-            copies[PACKAGES] = packages, software.package_files
-        if pip and (conflict := find_python_conflict(base, host_platform.python)):
-            problems.append(f"{conflict}; {_SAME_PYTHON_HINT}")
+        plan.folder = f"{facts['folder']}/{name}"
+        plan.versions = software.versions  # pip installs the same releases, but perhaps other builds.
+        is_missing = name not in facts["environments"]
+        if is_missing and compatible:
+            plan.copies[PACKAGES] = plan.folder, software.package_files
+        elif is_missing:
+            plan.pip = True
+            conflict = find_python_conflict(required, host_platform.python)
+            if conflict:
+                plan.problems.append(f"{conflict}; {_SAME_PYTHON_HINT}")
+    plan.problems += _check_bytecode(host_platform, software)
+
     extras, extras_problems = _plan_extras(kind, facts, needs, compatible=compatible)
-    extras_folder = None
+    plan.problems += extras_problems
     if extras is not None:
         name = _choose_name(extras.folder_name(facts["soabi"], facts["libc"]), facts)
-        extras_folder = f"{folder}/{name}"
-        if name in facts["environments"]:
-            extras = None
-        else:
-            copies[EXTRAS] = extras_folder, extras.files
-    data, data_copy = _plan_data(host, facts, software)
-    problems += [
-        *_check_bytecode(host_platform, software),
-        *extras_problems,
-        *_find_data_problems(host, facts, data),
-    ]
-    # The copy of --send-data includes the built-in datasets.
-    datasets, dataset_copies, dataset_bytes = _plan_datasets(
-        facts,
-        (*(() if data_copy else software.needed_data.datasets), *(software.own_datasets if copied else ())),
-    )
-    check_space = partial(_check_disk_space, facts, software, extras, pip=pip, copy=PACKAGES in copies)
-    # A host without nodes must not stop the run. If an observer fails there, its job moves elsewhere.
-    if skips_datasets := not host.share and any(check_space(dataset_bytes)):
-        datasets, dataset_copies, dataset_bytes = _plan_datasets(facts, ())
-    copies |= data_copy | dataset_copies
-    cache = None if host.folder is None else f"{folder}/{remote.CACHE_FOLDER}"
-    module_folders, working_folder = _locate_project(software.user_modules, code if copied else None)
-    paths = HostPaths(
-        facts["executable"],
-        code,
-        folder,
-        packages,
-        data,
-        cache,
-        module_folders,
-        copied,
-        extras_folder,
-        datasets,
-        working_folder,
-        bool(data_copy),
-    )
-    refusals, warnings = find_missing_files(host, facts, software.user_modules, data, copied=copied)
-    problems += refusals
-    missing = [*copies, *([PACKAGES] if pip else [])]
-    problems += [*_find_obstacles(kind, folder, missing, facts)] or check_space(dataset_bytes)
-    return DeploymentPlan(
-        host,
-        paths,
-        copies,
-        pip,
-        versions,
-        problems,
-        host_platform,
-        extras,
-        facts.get("permission_warning"),
-        unmet_requirements,
-        dataset_bytes,
-        skips_datasets,
-        warnings,
-    )
+        plan.extras_folder = f"{facts['folder']}/{name}"
+        if name not in facts["environments"]:
+            plan.extras = extras
+            plan.copies[EXTRAS] = plan.extras_folder, extras.files
+    return plan
 
 
 def _check_bytecode(host_platform: Platform, software: Software) -> list[str]:
@@ -296,7 +338,7 @@ def _check_bytecode(host_platform: Platform, software: Software) -> list[str]:
     ]
 
 
-def _plan_code(facts: Mapping[str, Any], software: Software) -> tuple[str, dict[str, tuple[str, Files]]]:
+def _plan_code(facts: Mapping[str, Any], software: Software) -> tuple[str, Copies]:
     """Return the folder of the code's copy on a host, and the copy that fills it if one is needed."""
     if facts["has_code"]:
         return f"{facts['folder']}/{software.code_name}", {}
@@ -333,9 +375,7 @@ def _choose_name(name: str, facts: Mapping[str, Any]) -> str:
     return name
 
 
-def _plan_data(
-    host: Host, facts: Mapping[str, Any], software: Software
-) -> tuple[str | None, dict[str, tuple[str, Files]]]:
+def _plan_data(host: Host, facts: Mapping[str, Any], software: Software) -> tuple[str | None, Copies]:
     """Return the folder of the datasets on ``host`` or None, and the copy that fills it if one is needed."""
     if host.data is None and software.data_source is not None:
         source = str(software.data_source.resolve())
@@ -372,18 +412,16 @@ def _describe_read_failure(label: str, error: OSError) -> str:
     return f"copying {label} failed: cannot read {error.filename} on this machine: {error.strerror}"
 
 
-def _plan_datasets(
-    facts: Mapping[str, Any], datasets: Sequence[Dataset]
-) -> tuple[dict[str, str], dict[str, tuple[str, Files]], dict[str, int]]:
-    """Return the folder of each built-in dataset on a host, the copies that are needed, and their sizes."""
-    folders, sizes = {}, {}
-    copies: dict[str, tuple[str, Files]] = {}
+def _plan_datasets(facts: Mapping[str, Any], datasets: Sequence[Dataset]) -> _DatasetPlan:
+    """Decide which of the built-in ``datasets`` must be copied to a host."""
+    plan = _DatasetPlan()
     for dataset in datasets:
-        folders[dataset.name], missing_bytes = facts["datasets"][dataset.name]
+        folder, missing_bytes = facts["datasets"][dataset.name]
+        plan.folders[dataset.name] = folder
         if missing_bytes:
-            copies[dataset.label] = folders[dataset.name], {str(dataset.root): dataset.files}
-            sizes[dataset.label] = missing_bytes
-    return folders, copies, sizes
+            plan.copies[dataset.label] = folder, {str(dataset.root): dataset.files}
+            plan.missing_bytes[dataset.label] = missing_bytes
+    return plan
 
 
 def _find_data_problems(host: Host, facts: Mapping[str, Any], data: str | None) -> Iterator[str]:
@@ -457,31 +495,25 @@ def _find_obstacles(
 
 
 def _check_disk_space(
-    facts: Mapping[str, Any],
-    software: Software,
-    extras: ExtraPackages | None,
-    dataset_bytes: Mapping[str, int],
-    *,
-    pip: bool,
-    copy: bool,
+    facts: Mapping[str, Any], software: Software, packages: _PackagePlan, datasets: _DatasetPlan
 ) -> Iterator[str]:
-    """Yield a message if a host lacks the space for its packages and datasets.
-
-    ``pip`` and ``copy`` say how the host gets the packages that decentral requires, if it lacks them.
-    """
-    needed_bytes = 0 if extras is None else total_file_bytes(extras.files) * 9 // 8
+    """Yield a message if a host lacks the space for its packages and datasets."""
+    needed_bytes = 0
+    if packages.extras is not None:
+        needed_bytes += total_file_bytes(packages.extras.files) * 9 // 8
     hint = "free space, or set folder for this host"
-    if pip and "torch" in software.versions and not facts.get("cpu_index"):
+    if packages.pip and "torch" in software.versions and not facts.get("cpu_index"):
         needed_bytes += _PIP_CUDA_BYTES
         hint += (
             ". If the host needs no CUDA, set extra-index-url = https://download.pytorch.org/whl/cpu in its "
             f"pip configuration. The packages then need {_PIP_CPU_BYTES >> 20} MiB"
         )
-    elif pip:
+    elif packages.pip:
         needed_bytes += _PIP_CPU_BYTES
-    elif copy:
+    elif PACKAGES in packages.copies:
         needed_bytes += software.package_bytes * 9 // 8
     contents = ["packages"] if needed_bytes else []
+    dataset_bytes = datasets.missing_bytes
     if dataset_bytes:
         contents.append("datasets")
         needed_bytes += sum(dataset_bytes.values()) * 9 // 8

@@ -23,8 +23,9 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, Field, InstanceOf, model_validator
 
 from decentral.errors import ConfigError, PreflightError, format_problem, format_toml_value
-from decentral.launch.experiment.document import parse_config_text, read_config_text, validate_table
+from decentral.launch.experiment.document import parse_config_text, read_config_text
 from decentral.launch.experiment.schema import MAX_NAME_LENGTH, NodeNumbers, Settings, validation_error
+from decentral.launch.experiment.validation import validate_table
 from decentral.launch.hosts.limits import MEMORY_FORMAT, parse_memory
 from decentral.launch.hosts.ray_channel import SOCKET_VARIABLE
 from decentral.system import CAN_RUN_AGENT, SYSTEM_NAME

@@ -9,10 +9,10 @@ from math import floor, isclose
 
 from decentral import NS_PER_S
 from decentral.errors import ConfigError, format_problem, format_toml_value
-from decentral.launch.experiment.document import validate_table
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.schema import COMPUTE_TIME_KEYS, Arm, DataSettings, Experiment, TrainSettings
 from decentral.launch.experiment.tables import Table, look_up
+from decentral.launch.experiment.validation import validate_table
 from decentral.launch.plan.compose import SharedCache, count_round_samples
 from decentral.launch.plan.servers import is_centralized
 from decentral.results.reading.scenarios import group_arms

@@ -17,8 +17,8 @@ from decentral.files.run_records import (
     JobEntry,
     list_jobs_with_hosts,
 )
-from decentral.launch.experiment.document import validate_table
 from decentral.launch.experiment.schema import Experiment, RunSettings, split_sweep_keys
+from decentral.launch.experiment.validation import validate_table
 from decentral.launch.plan.engine_choice import checkpoint_mismatch
 from decentral.launch.plan.executor_choice import adapt_executor
 from decentral.launch.plan.study import build_study

@@ -230,12 +230,13 @@ class JobScheduler:
     ) -> None:
         """Record how ``job`` has ended.
 
-        If the cause of a failure lies outside the job and ``may_retry`` is true, the job may instead be
-        queued to run again. ``stop_cause`` is recorded if a signal has interrupted the job.
+        If the cause of a failure lies outside the job, the job may instead be queued to run again. This
+        needs ``may_retry``, which is false while the run is being stopped. ``stop_cause`` is recorded if a
+        signal has interrupted the job.
         """
-        display, wall_s = self._display, time.monotonic() - self._start_times_s.pop(job.number)
-        hosts = outcome.ran_on if outcome.placement else job.available_hosts  # Local inline jobs have none.
-        job = replace(job, ran_on=(*job.ran_on, *(host for host in hosts if host not in job.ran_on)))
+        display = self._display
+        wall_s = time.monotonic() - self._start_times_s.pop(job.number)
+        job = _add_used_hosts(job, outcome)
         if outcome.state == "failed" and may_retry:
             history = self._restarts[job.number]
             if history.record_failure(job, outcome) and not self._executor.lacks_hosts:
@@ -244,7 +245,7 @@ class JobScheduler:
                 return
             outcome = history.explain(outcome)
         elif outcome.restartable and job.arm.run.on_node_failure == "restart":
-            # The signal that stops the run has also reached the job's processes.
+            # The run is being stopped, so its signal has killed the job's processes. That is not a failure.
             outcome = replace(
                 outcome, state="interrupted", cause=_INTERRUPTED, exit_code=Interrupted.exit_code
             )
@@ -266,12 +267,16 @@ class JobScheduler:
         if outcome.distrust:
             display.note(f"NOT TRUSTWORTHY: {job.spec.name}: {'; '.join(outcome.distrust)}")
         self._unwritten.append((job, outcome, wall_s))
-        if outcome.state == "interrupted" and self._executor.was_launcher_absent:
+        if self._ends_run(job, outcome):
             self._waiting.clear()
-        if outcome.state == "failed" and (
-            self._executor.lacks_hosts or not _can_run_other_jobs(outcome, job)
-        ):
-            self._waiting.clear()
+
+    def _ends_run(self, job: Job, outcome: Outcome) -> bool:
+        """Return whether the ``outcome`` of ``job`` shows that the waiting jobs cannot run either."""
+        if outcome.state == "interrupted":
+            return self._executor.was_launcher_absent
+        if outcome.state == "failed":
+            return self._executor.lacks_hosts or not _can_run_other_jobs(outcome, job)
+        return False
 
     def _point_to_output(self, job: Job) -> None:
         """Say where the printed lines of the user's code are, once for each arm."""
@@ -374,6 +379,16 @@ def _verify_and_sync(job: Job, outcome: Outcome) -> Outcome:
         cause = str(make_write_error(folder, error))
         return replace(outcome, state="failed", cause=cause, exit_code=PreflightError.exit_code)
     return replace(outcome, checksum=checksum)
+
+
+def _add_used_hosts(job: Job, outcome: Outcome) -> Job:
+    """Return ``job`` with the hosts of this attempt added to those of its earlier attempts."""
+    if outcome.placement:
+        used_hosts = outcome.ran_on
+    else:  # A local inline job is not placed. Its only available host is this machine.
+        used_hosts = job.available_hosts
+    new_hosts = [host for host in used_hosts if host not in job.ran_on]
+    return replace(job, ran_on=(*job.ran_on, *new_hosts))
 
 
 def _can_run_other_jobs(outcome: Outcome, job: Job) -> bool:

@@ -10,10 +10,10 @@ from pydantic import ConfigDict, Field, ValidationError
 
 from decentral import AnyArray
 from decentral.errors import ConfigError, format_problem
-from decentral.launch.experiment.document import format_validation_error
 from decentral.launch.experiment.job_spec import TrainingSpec
 from decentral.launch.experiment.robust_rules import load_function
 from decentral.launch.experiment.schema import Component, Settings
+from decentral.launch.experiment.validation import format_validation_error
 from decentral.tasks.custom.user_errors import explain_user_errors
 from decentral.training.backdoor import TARGET_CLASS, create_trigger
 from decentral.training.batches import DataSplit

@@ -217,6 +217,13 @@ def _load_template() -> Template:
     return environment.get_template("report.html.j2")
 
 
+def _describe_options(run: Run) -> list[str]:
+    """Return a sentence about the options of the report, if it has any."""
+    if not run.view:
+        return []
+    return [f"The options of this report are {', '.join(run.view)}."]
+
+
 def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
     """Return the report as one HTML document, with all text from the run escaped.
 
@@ -263,7 +270,7 @@ def render_report(run: Run, figures: Iterable[tuple[Plot, bytes]]) -> str:
             *describe_server_traffic(run),
             *describe_lost_nodes(run),
             *describe_damaged_tuning(run),
-            *[f"The options of this report are {', '.join(run.view)}."] * bool(run.view),
+            *_describe_options(run),
         ],
         comparison=build_comparison_table(run, compared, main_columns),
         scores=build_comparison_table(run, compared, metric_columns),

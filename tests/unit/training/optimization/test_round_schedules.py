@@ -6,8 +6,8 @@ import torch
 from torch import nn
 from torch.optim import lr_scheduler as schedulers
 
-from decentral.launch.experiment.document import validate_table
 from decentral.launch.experiment.schema import TrainSettings
+from decentral.launch.experiment.validation import validate_table
 from decentral.seeding import Seeds
 from tests.support import custom_training as own
 from tests.support.gradient_algorithms import MODULE
