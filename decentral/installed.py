@@ -1,4 +1,7 @@
-"""Locate the decentral package, and tell installed packages apart from the user's code."""
+"""Locate the decentral package, and tell installed packages apart from the user's code.
+
+The functions here differ only for modules without a file or without an entry in ``sys.modules``.
+"""
 
 from __future__ import annotations
 

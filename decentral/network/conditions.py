@@ -21,6 +21,7 @@ class Conditions:
     """The state of a timeline's network at one time, which is 0 at first.
 
     ``move_to`` updates the matrices in place, and only in the rows and columns of the nodes that change.
+    Every user of a timeline therefore needs its own ``Conditions``.
 
     Attributes:
         cut: which links are down, with shape (n, n).

@@ -55,7 +55,11 @@ class NodeLog:
     No node can advance past a node that has not announced its next action to the timekeeper. A scheduled
     evaluation is therefore *postponed* until that announcement, so that nodes evaluate in parallel. Its
     model, time and traffic counters are recorded at once, and later lines wait for it. Postponing thus
-    changes neither the content nor the order of the log.
+    changes neither the content nor the order of the log. There are two exceptions: with
+    ``run.stop_at_target``, the timekeeper needs the metrics before the node's next request, and a node
+    finishes its evaluations before a checkpoint.
+
+    A node sends no payloads while it evaluates, so receivers on other hosts may wait for an evaluation.
 
     Args:
         node: The ID of the node.

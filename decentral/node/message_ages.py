@@ -1,4 +1,9 @@
-"""Measure where the messages that an algorithm takes have spent their time."""
+"""Measure where the messages that an algorithm takes have spent their time.
+
+``decentral.network.tracker`` holds a message's times until its arrival, and the timekeeper passes them to the
+receiver. This module adds the time in the receive buffer. With ``run.log_messages``, both write their own
+records, and ``results/reading/message_log.py`` joins them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Save a node's state for a checkpoint, and restore it."""
+"""Save a node's state for a checkpoint, and restore it.
+
+A round from a checkpoint of version 0.6.0 or earlier is replayed under its old rules.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Turn an algorithm's PyTorch functions and their arguments into calls for the model's process."""
+"""Turn an algorithm's PyTorch functions and their arguments into calls for the model's process.
+
+The model may live in a trainer. Both executors therefore pickle a function with its arguments, and
+``decentral.training.function_runner`` calls it.
+"""
 
 from __future__ import annotations
 

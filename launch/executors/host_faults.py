@@ -1,5 +1,7 @@
 """Find out whether a job has failed because of its host, by trying the job on the other hosts.
 
+No error message has to be interpreted in this way, except that of a full disk.
+
 If the job fails there too, its hosts are cleared. If it succeeds, the host gets a second chance, because the
 error may have been transient. A host that fails again, or whose disk is full, is left out of the run.
 """

@@ -1,4 +1,9 @@
-"""The inline executor, which runs all nodes of a job in one process on this machine, in emulated time."""
+"""The inline executor, which runs all nodes of a job in one process on this machine, in emulated time.
+
+A job runs in a fork of the launcher, or else in the launcher's own process. The second case applies in a
+notebook, whose threads a fork would lose, and if the user's code has a breakpoint, because the debugger needs
+the terminal. ``spawned.py`` has the executor for systems that cannot fork.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
 """Estimate the peak memory of a job on a host and on a GPU, by counting what it stores.
 
+This one estimate decides refusals, placement, and the numbers of trainers and of simultaneous jobs.
 ``python -m tests.bench.memory`` compares the estimate with measurements.
 """
 

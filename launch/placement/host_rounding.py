@@ -1,4 +1,8 @@
-"""The decisions about placement that depend on whether the hosts round differently."""
+"""The decisions about placement that depend on whether the hosts round differently.
+
+A job's host may depend on the other jobs only if all hosts round alike, because it would otherwise change the
+job's results.
+"""
 
 from __future__ import annotations
 

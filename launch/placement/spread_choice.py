@@ -1,8 +1,10 @@
 """Choose between whole and split jobs, with the measurements that the choice needs.
 
-Jobs stay whole unless splitting promises a clear gain. The estimate starts from the best case for splitting.
-Each measurement can only lower that hope. The speeds of the hosts are already among their facts
-(``host_speeds.py``).
+Jobs stay whole unless splitting promises a clear gain. No messages travel between hosts then, and a slow or
+lost host affects only its own jobs.
+
+The estimate starts from the best case for splitting, and each measurement can only lower that hope. The
+speeds of the hosts are already among their facts (``host_speeds.py``).
 """
 
 from __future__ import annotations

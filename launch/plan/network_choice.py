@@ -1,4 +1,8 @@
-"""Choose between packets and flows for the arms that do not set ``network.tcp``."""
+"""Choose between packets and flows for the arms that do not set ``network.tcp``.
+
+Packets have queues and congestion control, whereas flows only share the bandwidth. Each arm chooses alone, so
+that a further arm changes no other arm. A comparison in which one arm would escape TCP is refused.
+"""
 
 from __future__ import annotations
 

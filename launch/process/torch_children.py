@@ -1,7 +1,8 @@
 """Start child processes that run torch.
 
 There is one rule: a process that may have started CUDA or autograd's device threads is never forked to run
-torch. The child could not use a GPU, and could not call ``backward`` even on the CPU.
+torch. The child could not use a GPU, and could not call ``backward`` even on the CPU. If a GPU is visible,
+even a backward pass on the CPU starts CUDA, so the agents hide the GPUs in a run without GPU jobs.
 
 OpenMP's threads need no rule, because ``decentral.training.devices.threads`` ends them before every fork.
 """

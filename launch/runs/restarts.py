@@ -1,4 +1,9 @@
-"""Decide whether a failed job is restarted, and limit the attempts that make no progress."""
+"""Decide whether a failed job is restarted, and limit the attempts that make no progress.
+
+A restart is a resume. Old processes may survive on a lost host with a shared disk. A restart therefore
+replaces the files that they have open, and a worker checks that the job folder is still its own before it
+opens another file.
+"""
 
 from __future__ import annotations
 

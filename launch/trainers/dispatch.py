@@ -6,6 +6,8 @@ Most requests can go to any trainer. Some nodes must always train in the same pr
 * A node whose learner cannot export its state.
 * A node on a GPU, because the GPU holds its optimizer state.
 
+Quick evaluations that wait together go to a trainer at once, because one costs less than its round trip.
+
 Other requests avoid the homes. A host may therefore have more trainers than cores, but only one trainer per
 core computes at a time.
 """

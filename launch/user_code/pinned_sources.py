@@ -2,6 +2,8 @@
 
 The launcher *pins* the source of each module, and sends the sources to every process that it starts. A pinned
 module keeps its usual ``__file__``, so it still finds the data files next to it.
+
+If the files differ at a resume, the run unpacks its own copy, as ``repeat`` does.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The compiled engine, which runs training steps as machine code that was generated for the model."""
+"""The compiled engine, which runs training steps as machine code that was generated for the model.
+
+For a small model, the calls into torch cost more than the arithmetic. The generated loops avoid these calls,
+and give bit-identical results on every processor.
+"""
 
 from __future__ import annotations
 
