@@ -38,7 +38,7 @@ class Yoga:
     Args:
         local_steps: H, the number of local SGD steps per round.
         topology: an undirected graph. It is static unless you set ``topology.dynamic = true``.
-        fragmenter: defines the layers. Use ``fragments.map = "per_layer"`` with one fragment per tensor.
+        fragmenter: defines the layers. By default, each tensor of the model is one layer.
         share: how much of its neighbors' models a node requests per round, as a fraction of the total size of
             these models. With 1, a node requests every layer from every neighbor.
     """
@@ -48,6 +48,7 @@ class Yoga:
     needs_matrix: ClassVar[MatrixKind] = "doubly stochastic"
     no_mix: ClassVar[str] = "requests different layers from each neighbor"
     static: ClassVar[bool] = True
+    default_fragments: ClassVar[str] = "layers"
     volume: ClassVar[None] = None
 
     local_steps: int

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from decentral.errors import ConfigError
 from decentral.launch.experiment import registry
@@ -26,7 +26,7 @@ class AlgorithmTraits:
         synchronous: whether a node waits for all messages of its round.
         check: raises ``ConfigError`` if the algorithm cannot run on n nodes.
         needs_equal_training: why all nodes need the same learning rate and number of local steps.
-        default_fragments: the default of ``fragments.count``.
+        default_fragments: the default of ``fragments.count``. With ``"layers"``, each tensor is a fragment.
         request_timeout_s: how long a node waits for a reply. None means that it waits forever.
         run_server: runs the algorithm's server.
         centralized: whether the server trains on the samples of all nodes.
@@ -62,7 +62,7 @@ class AlgorithmTraits:
     synchronous: bool = False
     check: Callable[[int], None] | None = None
     needs_equal_training: str | None = None
-    default_fragments: int = 1
+    default_fragments: int | Literal["layers"] = 1
     request_timeout_s: float | None = 0.0
 
     run_server: Callable[[Node], None] | None = None

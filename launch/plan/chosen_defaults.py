@@ -26,6 +26,11 @@ def choose_fragment_count(arm: Arm, model: Outline) -> Arm:
         return arm
     tensors = model.shapes[: len(model.shapes) - len(model.follows)]  # Optimizer state is not split.
     sizes = [prod(shape) for _, shape in tensors]
+    if count == "layers":
+        count = len(sizes)
+        if "map" not in arm.fragments.model_fields_set:
+            fragments = arm.fragments.model_copy(update={"map": "per_layer"})
+            arm = arm.model_copy(update={"fragments": fragments})
     limits = {"per_layer": len(sizes), "per_tensor": max(sizes, default=1)}
     limit = limits.get(arm.fragments.map, sum(sizes))  # With more fragments, some would be empty.
     fragments = arm.fragments.model_copy(update={"count": min(count, limit)})

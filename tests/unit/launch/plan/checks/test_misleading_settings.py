@@ -1,6 +1,7 @@
 """Settings whose results would mislead are refused, and the line that the error names gives right results."""
 
 import json
+import math
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -79,6 +80,14 @@ def test_a_tiny_model_gets_as_many_fragments_as_its_map_can_fill(fragment_map, c
     """The model has two tensors with three parameters each."""
     lines = f'data = {{ name = "quadratic", d = 6 }}\nalgorithm = "mosaic"\nfragments.map = "{fragment_map}"'
     assert load(lines).jobs[0].arm.fragments.count == count
+
+
+def test_the_layers_of_yoga_are_the_tensors_by_default():
+    (job,) = load('data = "digits"\nalgorithm = "yoga"').jobs
+    sizes = [math.prod(shape) for _, shape in job.world.outline.shapes]
+    layers = job.world.fragmenter.split(sizes)
+    assert len(sizes) > 1
+    assert [layers.slice(k).stop - layers.slice(k).start for k in range(len(layers))] == sizes
 
 
 def test_each_swept_algorithm_gets_its_own_number_of_fragments():
