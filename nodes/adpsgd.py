@@ -36,7 +36,8 @@ class AdPsgd:
         exchanges: the number of times per round that an active node averages its model with a passive node.
             The exchanges are evenly spaced over the local steps. A node starts no new exchange while it waits
             for an answer. To exchange after every local step, as in the AD-PSGD paper, set ``exchanges`` to
-            the value of ``train.local_steps``. The default is about log2 of ``nodes``.
+            the value of ``train.local_steps``. The default is about log2 of ``nodes``, and at most the local
+            steps.
         roles: how the active nodes are chosen if ``topology`` is not set. Active nodes start model exchanges,
             and the remaining nodes only answer. ``random_half`` makes a random half of the nodes active,
             rounded down. ``parity`` makes the nodes with odd IDs active.

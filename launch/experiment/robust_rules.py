@@ -26,11 +26,12 @@ from decentral.signatures import read_parameters
 
 INSTALL_COMMANDS = {
     "byzpy": "pip install --no-deps byzpy==0.1.4",
-    "krum": "pip install krum==0.9.1 (Python 3.12 or newer)",
+    "krum": "pip install --no-deps krum==0.9.1 (Python 3.12 or newer)",
 }
 """The command that installs each supported package.
 
-byzpy is installed without its dependencies, because it requires an older torch than it really needs.
+Both are installed without their dependencies. byzpy requires an older torch than it really needs, and krum
+requires torchvision, which its rules do not use.
 """
 _PACKAGE_MODULES = {
     "mix": {"byzpy": "byzpy.aggregators", "krum": "krum.primitives.aggregators"},
