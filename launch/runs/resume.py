@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias
 
 from decentral import __version__
 from decentral.errors import ConfigError, join_with_and
 from decentral.files.event_log import read_json
 from decentral.files.integrity import find_damage
-from decentral.files.run_records import flatten_settings, list_jobs_with_hosts, read_manifest
+from decentral.files.run_records import JobEntry, flatten_settings, list_jobs_with_hosts, read_manifest
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.schema import Experiment
 from decentral.launch.plan.checks.data_checks import check_with_data
@@ -31,7 +31,7 @@ from decentral.launch.progress.watch import RunStatus, list_runs, read_status
 from decentral.launch.run_folder.arguments import move_old_arguments
 from decentral.launch.run_folder.checkpoints import Checkpoint, list_checkpoint_numbers
 from decentral.launch.run_folder.folder import TUNING, FolderLock, JobFolder, RunFolder
-from decentral.launch.run_folder.manifest import Launcher, Manifest, clear_launcher
+from decentral.launch.run_folder.manifest import Job, Launcher, Manifest, clear_launcher
 from decentral.launch.runs.earlier_run import (
     UNTUNED,
     list_resume_warnings,
@@ -68,6 +68,8 @@ from decentral.launch.user_code.script_classes import describe_script, format_re
 from decentral.launch.user_code.user_modules import find_changed_modules, find_user_modules
 from decentral.notes import Note, merge_arm_notes
 
+_JobKey: TypeAlias = tuple[str, int]
+"""The name of a job's arm, and its seed."""
 _NAMED_KEYS = 8
 EXIT_WAIT_S = 2.0
 """Seconds to wait for the processes of a just-killed launcher to release the run folder."""
@@ -79,7 +81,8 @@ def resume_or_start(study: Study, options: RunOptions, display: Progress) -> Pat
     Raises:
         ConfigError, PreflightError, RunFailed, Interrupted: as in ``resume_run`` and ``run_experiment``.
     """
-    if (status := _find_same_run(study, options, display)) is None:
+    status = _find_same_run(study, options, display)
+    if status is None:
         return run_experiment(study, options, display)
     release_own_run(status)
     if status.manifest["state"] != "done" and not status.is_alive:
@@ -101,62 +104,101 @@ def _find_same_run(study: Study, options: RunOptions, display: Progress) -> RunS
     if not runs:
         return None
     check_with_data(study, choose_executor(options.executor, options.hosts))
-    stages = [each for each in (study.tuning, study) if each is not None]
-    stages = [each.without_compilation(uncompiled_arms(choose_engines(each.jobs))) for each in stages]
-    folder = RunFolder(options.out)  # An identity does not depend on the job's folder.
-    causes: list[str] = []
-    identities: set[str] = set()
-    for stage in stages:
-        jobs = assign_identities(create_jobs(stage.jobs, stage.experiment.arms, folder), {}, causes.append)
-        identities |= {job.identity for job in jobs if job.identity}
-    settings = (study if study.tuning else stages[0]).experiment.resolved()
+    if study.tuning is None:
+        first_stage = _apply_engine_choice(study)
+        stages = [first_stage]
+        settings = first_stage.experiment.resolved()
+        settings_file = "resolved.json"
+    else:
+        first_stage = _apply_engine_choice(study.tuning)
+        stages = [first_stage, _apply_engine_choice(study)]
+        settings = study.experiment.resolved()
+        settings_file = f"{TUNING}/{UNTUNED}"
+
+    causes: list[str] = []  # why some jobs have no identity
+    identities = _collect_identities(stages, options.out, causes.append)
+
     closest = runs[0]
-    stored = "resolved.json" if study.tuning is None else f"{TUNING}/{UNTUNED}"
-    for status in () if causes else runs:
-        first = status.run / TUNING if study.tuning else status.run
-        if read_json(status.run / stored) != settings:
+    cause = causes[0] if causes else None
+    candidates = [] if causes else runs  # No run can be the same if a job has no identity.
+    for status in candidates:
+        first_folder = status.run if study.tuning is None else status.run / TUNING
+        if read_json(status.run / settings_file) != settings:
             continue
-        if len(read_manifest(first).get("jobs", ())) != len(stages[0].jobs):  # It ran with --part.
+        if len(read_manifest(first_folder).get("jobs", ())) != len(first_stage.jobs):  # It ran with --part.
             continue
-        if (difference := find_run_difference(status.run, identities)) is None:
+        difference = find_run_difference(status.run, identities)
+        if difference is None:
             return status
-        if not causes:
+        if cause is None:  # This is the newest run that differs only in its code or its data.
             closest = status
-            causes.append(_name_code_changes(first, stages[0].experiment) or difference)
-    version = (closest.manifest.get("versions") or {}).get("decentral")
+            cause = _name_code_changes(first_folder, first_stage.experiment) or difference
+
+    versions = closest.manifest.get("versions") or {}
+    version = versions.get("decentral")
     if version != __version__:
         cause = f"another version of decentral ({version}) made the earlier run"
-    elif causes:
-        cause = causes[0]
-    else:
-        cause = _name_setting_changes(read_json(closest.run / stored), settings)
+    elif cause is None:
+        cause = _name_setting_changes(read_json(closest.run / settings_file), settings)
     advice = f"To continue {closest.name} instead, use {format_resume_call(closest.run)}"
     display.show(Note(f"resume=True starts a new run: {cause}. {advice}"))
     return None
+
+
+def _apply_engine_choice(study: Study) -> Study:
+    """Return ``study`` as a run would store it, with ``train.compile = false`` where compilation fails."""
+    engines = choose_engines(study.jobs)
+    return study.without_compilation(uncompiled_arms(engines))
+
+
+def _collect_identities(stages: Sequence[Study], out: Path, note: Callable[[str], None]) -> set[str]:
+    """Return the identities of the jobs of all ``stages``. ``note`` receives why some jobs have none."""
+    folder = RunFolder(out)  # An identity does not depend on the job's folder.
+    identities: set[str] = set()
+    for stage in stages:
+        jobs = create_jobs(stage.jobs, stage.experiment.arms, folder)
+        jobs = assign_identities(jobs, {}, note)
+        identities |= {job.identity for job in jobs if job.identity}
+    return identities
 
 
 def _name_code_changes(run: Path, experiment: Experiment) -> str | None:
     """Return which of the user's functions, values or modules differ from those of ``run``, if any do."""
     manifest = read_manifest(run)
     current = describe_script(experiment.arms)["script_options"]
-    if changed := list_changed_names(manifest.get("script_options", {}), current):
-        return f"the earlier run had another value of {join_with_and(changed)}"
-    return ", and ".join(find_changed_modules(manifest, find_user_modules(experiment.arms))) or None
+    changed_names = list_changed_names(manifest.get("script_options", {}), current)
+    if changed_names:
+        return f"the earlier run had another value of {join_with_and(changed_names)}"
+    module_changes = list(find_changed_modules(manifest, find_user_modules(experiment.arms)))
+    if module_changes:
+        return ", and ".join(module_changes)
+    return None
 
 
 def _name_setting_changes(earlier: Mapping[str, Any], current: Mapping[str, Any]) -> str:
     """Return which keys differ between two versions of ``resolved.json``."""
     if not earlier:
         return "the earlier run differs in whether it tunes hyperparameters"
-    old, new = ({arm["name"]: arm for arm in each["arms"]} for each in (earlier, current))
-    pairs = [({**earlier, "arms": [*old]}, {**current, "arms": [*new]})]
-    pairs += [(old[name], new[name]) for name in old if name in new]
-    keys: list[str] = []
-    for before, now in (map(flatten_settings, pair) for pair in pairs):
-        keys += [key for key in before | now if before.get(key) != now.get(key) and key not in keys]
+    earlier_arms = {arm["name"]: arm for arm in earlier["arms"]}
+    current_arms = {arm["name"]: arm for arm in current["arms"]}
+    # At the top level, only the names of the arms are compared.
+    keys = _list_changed_keys(
+        {**earlier, "arms": list(earlier_arms)}, {**current, "arms": list(current_arms)}
+    )
+    for name, earlier_arm in earlier_arms.items():
+        if name in current_arms:
+            keys += _list_changed_keys(earlier_arm, current_arms[name])
     if not keys:
         return "the earlier run had only a part of the jobs"
-    return f"the earlier run had another value of {join_with_and(keys[:_NAMED_KEYS])}"
+    distinct_keys = list(dict.fromkeys(keys))
+    return f"the earlier run had another value of {join_with_and(distinct_keys[:_NAMED_KEYS])}"
+
+
+def _list_changed_keys(earlier: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
+    """Return the dotted keys whose values differ between two nested tables."""
+    before = flatten_settings(earlier)
+    now = flatten_settings(current)
+    return [key for key in before | now if before.get(key) != now.get(key)]
 
 
 def resume_run(run: Path, options: RunOptions, display: Progress) -> Path:
@@ -174,15 +216,19 @@ def resume_run(run: Path, options: RunOptions, display: Progress) -> Path:
     parent = status.folder.resolve().parent
     if (status.folder / TUNING / "manifest.json").exists():
         _repair_tuning(status, options, display)
-    if status.folder.name != TUNING or (parent / "manifest.json").exists():
+    stopped_in_tuning = status.folder.name == TUNING and not (parent / "manifest.json").exists()
+    if not stopped_in_tuning:
         return _resume_jobs(status, options, display)
     tuning_folder = _resume_jobs(status, replace(options, report=False), display)
     executor, _ = adapt_executor(status.manifest["executor"], options.hosts)
     options = replace(options, out=parent.parent, executor=executor)
     stored = load_experiment(RunFolder(parent))
     with restore_run(stored, tuning_folder, options, display) as (experiment, code):
-        study = build_study(experiment.model_copy(update={"tune": None}))  # The tuning jobs are finished.
-        study = replace(study, experiment=study.experiment.model_copy(update={"tune": experiment.tune}))
+        # The tuning jobs are finished, so they are not built again. The main run still needs ``tune``.
+        without_tuning = experiment.model_copy(update={"tune": None})
+        study = build_study(without_tuning)
+        with_tuning = study.experiment.model_copy(update={"tune": experiment.tune})
+        study = replace(study, experiment=with_tuning)
         return run_after_tuning(tuning_folder, study, replace(options, code=code), display)
 
 
@@ -193,23 +239,28 @@ def _repair_tuning(status: RunStatus, options: RunOptions, display: Progress) ->
     """
     raise_if_running(status)
     tuning = read_status(status.folder / TUNING)
-    if tuning.manifest["state"] != "done" or _find_damaged(load_experiment(RunFolder(tuning.folder)), tuning):
-        # Treat the tuning run as ended: its launcher may be a notebook process that is still alive.
-        _resume_jobs(replace(tuning, life="ended"), replace(options, report=False, track=None), display)
+    if tuning.manifest["state"] == "done":
+        experiment = load_experiment(RunFolder(tuning.folder))
+        if not _find_damaged(experiment, tuning):
+            return
+    # Treat the tuning run as ended: its launcher may be a notebook process that is still alive.
+    _resume_jobs(replace(tuning, life="ended"), replace(options, report=False, track=None), display)
 
 
-def _find_damaged(experiment: Experiment, status: RunStatus) -> dict[tuple[str, int], str]:
+def _find_damaged(experiment: Experiment, status: RunStatus) -> dict[_JobKey, str]:
     """Find the jobs that are marked as done but have damaged files.
 
     Returns a description of the damage by arm name and seed.
     """
     arms = {arm.name: arm.model_dump() for arm in experiment.arms}
-    return {
-        (entry["arm"], entry["seed"]): damage
-        for entry in status.manifest["jobs"]
-        if entry["state"] == "done"
-        and (damage := find_damage(status.folder / entry["folder"], arms[entry["arm"]], entry)) is not None
-    }
+    damaged = {}
+    for entry in status.manifest["jobs"]:
+        if entry["state"] != "done":
+            continue
+        damage = find_damage(status.folder / entry["folder"], arms[entry["arm"]], entry)
+        if damage is not None:
+            damaged[entry["arm"], entry["seed"]] = damage
+    return damaged
 
 
 def _report_complete_run(
@@ -218,7 +269,9 @@ def _report_complete_run(
     """Say that a run has nothing left to do, and write its report again."""
     # A call of decentral.run removes its launcher from the manifest after it has written the report.
     has_report = status.launcher is None and (folder.path / "report.html").exists()
-    writes_report = options.report and not ((options.uses_live_code or options.in_script) and has_report)
+    is_python_call = options.uses_live_code or options.in_script
+    keeps_report = is_python_call and has_report
+    writes_report = options.report and not keeps_report
     report_note = "; its report is written again" if writes_report else ""
     if folder.path.name == TUNING:
         display.note(f"the tuning is complete{report_note}")
@@ -250,21 +303,17 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
         if not unfinished:
             _report_complete_run(status, folder, options, display)
             return folder.path
+
+        # Build the jobs again, and check that they can run.
         restored, code = stack.enter_context(restore_run(experiment, folder.path, options, display))
         study = build_study(restored)
         study = replace(study, jobs=[spec for spec in study.jobs if (spec.arm.name, spec.seed) in states])
         study = keep_stored_engines(study, folder.path)
-        corrections = find_corrections(folder.path, study.jobs)
-        outdated = select_restarts(corrections, {arm for arm, _ in unfinished})
-        restarted = damaged.keys() | {job for job in states if job[0] in outdated}
-        unfinished |= restarted
-        has_checkpoints = any(
-            list_checkpoint_numbers(JobFolder(folder.path / entry["folder"]))
-            for entry in status.manifest["jobs"]
-            if (entry["arm"], entry["seed"]) in unfinished - restarted
-        )
+        work = _plan_remaining_work(folder, study, unfinished, damaged)
         executor, executor_note = adapt_executor(
-            status.manifest["executor"], options.hosts, resumes_checkpoints=has_checkpoints
+            status.manifest["executor"],
+            options.hosts,
+            resumes_checkpoints=_has_checkpoints(folder, status, work.pending - work.restarted),
         )
         display.before_s = status.elapsed_s
         check_code_cache(study.jobs, display)
@@ -275,44 +324,30 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
         for warning in warnings:
             display.warn_about_results(warning)
         options = replace(options, out=folder.path, executor=executor, files=restored.named_files)
-        specs = [spec for spec in study.jobs if (spec.arm.name, spec.seed) in unfinished]
-        engines = choose_engines(specs)
-        fallbacks = fallback_notes(engines)
-        notes = {arm.name: [fallbacks[arm.name]] if arm.name in fallbacks else [] for arm in experiment.arms}
-        for note in merge_arm_notes(notes):
-            display.show(Note(note))
+        all_jobs = _recreate_jobs(study, experiment, folder, work.pending, display)
+        jobs = [job for job in all_jobs if (job.arm.name, job.seed) in work.pending]
         entries = list_jobs_with_hosts(status.manifest)
-        measured = dict(zip(specs, measure_footprints(specs, engines), strict=True))
-        specs = list(measured.values())
-        all_jobs = create_jobs(
-            [measured.get(spec, spec) for spec in study.jobs], experiment.arms, folder, engines
-        )
-        tasks = {spec.arm.data.name for spec in specs}
-        kept = [job for job in all_jobs if job.arm.data.name in tasks and job.arm.name not in outdated]
+        tasks = {job.arm.data.name for job in jobs}
+        kept = [job for job in all_jobs if job.arm.data.name in tasks and job.arm.name not in work.outdated]
         check_same_data(kept, entries, display)
 
-        arms = (load_experiment(folder, UNTUNED) if (folder.path / UNTUNED).exists() else experiment).arms
+        arms = experiment.arms
+        if (folder.path / UNTUNED).exists():  # A tuning may lack some arms of the whole experiment.
+            arms = load_experiment(folder, UNTUNED).arms
+        specs = [job.spec for job in jobs]
         with pin_sources(Inventory(arms).modules), open_session(specs, options, display) as session:
-            for arm, reason in outdated.items():
+            for arm, reason in work.outdated.items():
                 display.show(Note(f'arm "{arm}" starts again from round 0, because {reason}'))
-            jobs = [job for job in all_jobs if (job.arm.name, job.seed) in unfinished]
-            jobs = [
-                restart_job(job, display)
-                if (job.arm.name, job.seed) in restarted
-                else prepare_resume(
-                    replace(job, ran_on=entries[job.number]["ran_on"]),
-                    entries[job.number].get("identity"),
-                    display,
-                    partial(_describe_mismatch, folder.path),
-                )
-                for job in assign_identities(jobs, session.hosts)
-            ]
-            if outdated:
-                store_restarts(folder, outdated, status.manifest)
+            jobs = assign_identities(jobs, session.hosts)
+            jobs = [_prepare_job(job, entries[job.number], work, folder, display) for job in jobs]
+            if work.outdated:
+                store_restarts(folder, work.outdated, status.manifest)
             content = move_old_arguments(folder.path, status.manifest)
+            if code is not None:
+                content = content | code.store(folder.path, arms, all_jobs, starting=jobs)
             manifest = Manifest.for_resumed_run(
                 folder,
-                content | ({} if code is None else code.store(folder.path, arms, all_jobs, jobs)),
+                content,
                 command=options.command,
                 hosts=session.hosts,
                 unfinished=jobs,
@@ -320,3 +355,63 @@ def _resume_jobs(status: RunStatus, options: RunOptions, display: Progress) -> P
                 before_s=status.elapsed_s,
             )
             return run_and_report(jobs, manifest, session)
+
+
+class _RemainingWork(NamedTuple):
+    """The jobs that a resume runs.
+
+    Attributes:
+        pending: all jobs that run.
+        restarted: the pending jobs that start from round 0, which are those with damage or an outdated arm.
+        outdated: the arms whose results a later release has corrected, each with the reason.
+    """
+
+    pending: set[_JobKey]
+    restarted: set[_JobKey]
+    outdated: dict[str, str]
+
+
+def _plan_remaining_work(
+    folder: RunFolder, study: Study, unfinished: set[_JobKey], damaged: Collection[_JobKey]
+) -> _RemainingWork:
+    """Return the ``unfinished`` jobs, which include the ``damaged`` ones, and all jobs of outdated arms."""
+    corrections = find_corrections(folder.path, study.jobs)
+    unfinished_arms = {arm for arm, _ in unfinished}
+    outdated = select_restarts(corrections, unfinished_arms)
+    outdated_jobs = {(spec.arm.name, spec.seed) for spec in study.jobs if spec.arm.name in outdated}
+    restarted = set(damaged) | outdated_jobs
+    return _RemainingWork(pending=unfinished | restarted, restarted=restarted, outdated=outdated)
+
+
+def _has_checkpoints(folder: RunFolder, status: RunStatus, jobs: Collection[_JobKey]) -> bool:
+    """Return whether one of the ``jobs`` has saved a checkpoint."""
+    entries = [entry for entry in status.manifest["jobs"] if (entry["arm"], entry["seed"]) in jobs]
+    return any(list_checkpoint_numbers(JobFolder(folder.path / entry["folder"])) for entry in entries)
+
+
+def _recreate_jobs(
+    study: Study, experiment: Experiment, folder: RunFolder, pending: Collection[_JobKey], display: Progress
+) -> list[Job]:
+    """Return all jobs of ``study``. Only the ``pending`` jobs get an engine and a memory estimate."""
+    pending_specs = [spec for spec in study.jobs if (spec.arm.name, spec.seed) in pending]
+    engines = choose_engines(pending_specs)
+    fallbacks = fallback_notes(engines)
+    notes_by_arm: dict[str, list[str]] = {}
+    for arm in experiment.arms:
+        notes_by_arm[arm.name] = [fallbacks[arm.name]] if arm.name in fallbacks else []
+    for note in merge_arm_notes(notes_by_arm):
+        display.show(Note(note))
+    measured_specs = measure_footprints(pending_specs, engines)
+    replacements = dict(zip(pending_specs, measured_specs, strict=True))
+    specs = [replacements.get(spec, spec) for spec in study.jobs]
+    return create_jobs(specs, experiment.arms, folder, engines)
+
+
+def _prepare_job(
+    job: Job, entry: JobEntry, work: _RemainingWork, folder: RunFolder, display: Progress
+) -> Job:
+    """Return ``job`` ready to restart or to continue. ``entry`` is its record in the manifest."""
+    if (job.arm.name, job.seed) in work.restarted:
+        return restart_job(job, display)
+    job = replace(job, ran_on=entry["ran_on"])
+    return prepare_resume(job, entry.get("identity"), display, partial(_describe_mismatch, folder.path))

@@ -7,6 +7,7 @@ is not validated, because a later release may refuse that experiment or give it 
 from __future__ import annotations
 
 import tomllib
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -36,13 +37,15 @@ def continue_run(status: RunStatus, text: str | None, options: RunOptions, displ
     release_own_run(status)
     original = read_original_text(RunFolder(status.run))
     stored = _list_settings(tomllib.loads(original), status.manifest.get("overrides") or ())
-    document = {} if text is None else parse_config_text("experiment", Path("(this call)"), text)
-    requested = _list_settings(document, options.overrides or ())
     if text is None:
-        requested = stored | requested
+        requested = stored | _list_settings({}, options.overrides or ())
+    else:
+        document = parse_config_text("experiment", Path("(this call)"), text)
+        requested = _list_settings(document, options.overrides or ())
     changed = [key for key in stored | requested if stored.get(key) != requested.get(key)]
     raised = [key for key in changed if key in LIMITS and _is_higher(requested.get(key), stored.get(key))]
-    if ignored := [key for key in changed if key not in raised]:
+    ignored = [key for key in changed if key not in raised]
+    if ignored:
         cause = f"{status.name} keeps its stored settings, so it ignores your change of"
         display.show(Note.warning(f"{cause} {join_with_and(ignored)}"))
     options = replace(options, in_script=True)
@@ -56,8 +59,11 @@ def _list_settings(document: dict[str, Any], options: Sequence[str]) -> dict[str
     settings = flatten_settings(document)
     if "--tune" in options:
         settings["--tune"] = True
-    pairs = [word for word in options if word != "--tune"]
-    for option, value in zip(pairs[::2], pairs[1::2], strict=True):
+    # Apart from --tune, each option is followed by its value.
+    words = deque(word for word in options if word != "--tune")
+    while words:
+        option = words.popleft()
+        value = words.popleft()
         if option == "--set":
             override = parse_override(value)
             prefix = "" if override.arm is None else f"arm.{override.arm}."
@@ -71,5 +77,6 @@ def _list_settings(document: dict[str, Any], options: Sequence[str]) -> dict[str
 
 def _is_higher(limit: Any, earlier: Any) -> bool:
     """Return whether ``limit`` may lengthen a run. ``extend_run`` refuses the values that cannot."""
-    are_numbers = isinstance(limit, int | float) and isinstance(earlier, int | float)
-    return limit > earlier if are_numbers else limit is not None
+    if isinstance(limit, int | float) and isinstance(earlier, int | float):
+        return limit > earlier
+    return limit is not None

@@ -54,7 +54,6 @@ _IGNORED_SETTINGS: dict[str, Any] = {
     "train": {"together"},
 }
 """Settings that do not affect a job's results and are therefore left out of its identity."""
-"""The arguments of ``decentral.task`` that hold data."""
 _HASHED_PER_MODULE = ("decentral.nodes", "decentral.topologies")
 """Packages of which only the modules that an arm uses enter its identity. All other decentral code does."""
 _DIFFERENCES = (

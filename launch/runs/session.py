@@ -59,7 +59,7 @@ from decentral.launch.run_folder.input_files import (
     use_input_copies,
 )
 from decentral.launch.run_folder.launcher_files import top_level_folder
-from decentral.launch.run_folder.manifest import Job, Manifest, Outcome
+from decentral.launch.run_folder.manifest import HostFacts, Job, Manifest, Outcome
 from decentral.launch.run_folder.setup_differences import list_rounding_pairs
 from decentral.launch.runs.earlier_run import UNTUNED
 from decentral.launch.runs.executor_setup import (
@@ -83,7 +83,7 @@ from decentral.launch.runs.stored_engines import keep_stored_engines
 from decentral.launch.trainers.fingerprint import Fingerprint, compare_fingerprints, fingerprint_job
 from decentral.launch.user_code.code_copies import UserCode, read_user_code
 from decentral.launch.user_code.content_digest import checksum_arrays
-from decentral.launch.user_code.late_files import add_late_files, list_edited_files, read_late_files
+from decentral.launch.user_code.late_files import LateFile, add_late_files, list_edited_files, read_late_files
 from decentral.launch.user_code.needed_code import Inventory, collect_user_code
 from decentral.launch.user_code.pinned_sources import pin_sources
 from decentral.launch.user_code.run_code import read_run_code
@@ -115,8 +115,9 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
         RunFailed, Interrupted: the run failed or was interrupted. A report of the results so far has been
             written to the exception's ``run_folder``.
     """
-    experiment, executor = study.experiment, choose_executor(options.executor, options.hosts)
-    options = replace(options, executor=executor)
+    experiment = study.experiment
+    executor = choose_executor(options.executor, options.hosts)
+    options = replace(options, executor=executor, files=experiment.named_files)
 
     def create_tuning_folder() -> RunFolder:
         parent = create_run_folder(options.out, experiment.name)
@@ -124,18 +125,17 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
         parent.write_json("resolved.json", experiment.resolved())  # also syncs the new folder's entry
         return RunFolder(parent.path / TUNING)
 
-    options = replace(options, files=experiment.named_files)
     if warning := find_user_modules(experiment.arms).find_permission_warning():
         display.show(Note.warning(warning))
     check_code_cache(study.jobs, display)
-    pins = partial(pin_sources, Inventory(experiment.arms).modules)
-    with pins(), start_agents_early(study.jobs, options, display) as cluster:
+    modules = Inventory(experiment.arms).modules
+    with pin_sources(modules), start_agents_early(study.jobs, options, display) as cluster:
         is_new = options.repeats is None and options.extends is None
         check_with_data(study, executor, is_new=is_new)
         if is_new:
             check_new_algorithms(study, executor)
-        for line in describe_tuning(study) if is_new else ():
-            display.note(line)
+            for line in describe_tuning(study):
+                display.note(line)
         if study.tuning is None:
             create_folder = partial(create_run_folder, options.out, experiment.name)
             return _start_run(study, options, display, create_folder, cluster=cluster)
@@ -151,7 +151,7 @@ def run_experiment(study: Study, options: RunOptions, display: Progress) -> Path
             cluster=cluster,
             untuned=experiment,
         )
-    with pins():
+    with pin_sources(modules):
         return run_after_tuning(tuning_folder, study, options, display)
 
 
@@ -164,7 +164,8 @@ def run_after_tuning(tuning_folder: Path, study: Study, options: RunOptions, dis
     from decentral.results.analysis.sweeps import list_grid_warnings, select_hyperparameters
     from decentral.results.reading.read import read_run
 
-    folder, manifest = RunFolder(tuning_folder.parent), read_status(tuning_folder).manifest
+    folder = RunFolder(tuning_folder.parent)
+    manifest = read_status(tuning_folder).manifest
     display.note("reading the results of the tuning")
     tuning_run = read_run(tuning_folder)
     chosen = select_hyperparameters(tuning_run)
@@ -172,7 +173,11 @@ def run_after_tuning(tuning_folder: Path, study: Study, options: RunOptions, dis
         display.note(line)
     for warning in list_grid_warnings(tuning_run):
         display.show(Note.warning(warning))
-    code = None if options.uses_live_code else options.code or read_run_code(tuning_folder, manifest)
+
+    # The main run uses the same code and the same input files as the tuning.
+    code = None
+    if not options.uses_live_code:
+        code = options.code or read_run_code(tuning_folder, manifest)
     if code is not None:
         options = replace(options, code=code.without_history())
     else:
@@ -210,8 +215,10 @@ def _start_run(
             None, a new one is created.
         untuned: the whole experiment, if ``study`` is only its hyperparameter tuning.
     """
-    if (earlier := options.extends or options.repeats) is not None:
-        study = keep_stored_engines(study, earlier.original if untuned is None else earlier.original / TUNING)
+    earlier = options.extends or options.repeats
+    if earlier is not None:
+        earlier_folder = earlier.original if untuned is None else earlier.original / TUNING
+        study = keep_stored_engines(study, earlier_folder)
     engines = choose_engines(study.jobs)
     notes = collect_notes(study, fallback_notes(engines), options.executor)
     study = replace(study, jobs=measure_footprints(study.jobs, engines))
@@ -224,36 +231,33 @@ def _start_run(
     # The manifest does not store these warnings, because the report finds them in the run's files.
     for warning in describe_unequal_jobs(study.jobs, experiment):
         display.show(Note.warning(warning))
-    arms = (untuned or experiment).arms
-    reuse = bool(experiment.sweep) if options.reuse is None else options.reuse
-    own_code = bool(options.reuse)
-    list_pending = partial(predict_pending, study.jobs, experiment.name, options.out, own_code=own_code)
+
+    arms = experiment.arms if untuned is None else untuned.arms
+    reuse = options.reuse
+    if reuse is None:  # By default, only a sweep reuses jobs.
+        reuse = bool(experiment.sweep)
+    own_code = bool(options.reuse)  # Jobs with the user's code are reused only on request.
+    list_pending = None
+    if reuse:
+        list_pending = partial(predict_pending, study.jobs, experiment.name, options.out, own_code=own_code)
     with (
         pin_sources(Inventory(arms).modules),
-        open_session(study.jobs, options, display, cluster, list_pending if reuse else None) as session,
+        open_session(study.jobs, options, display, cluster, list_pending) as session,
     ):
         note_idle_cores(study.jobs, session)
         _note_unnamed_files(arms, options, display)
-        input_files = {path: content for arm in arms for path, content in read_input_files(arm).items()}
-        code = None
-        if options.code is None:
-            code = (options.repeats and options.repeats.code) or collect_user_code(arms, options.files)
+        input_files: dict[str, bytes] = {}
+        for arm in arms:
+            input_files |= read_input_files(arm)
+        code = _choose_code_to_copy(arms, options)
         folder = create_folder()
         # Lock the folder, because a launcher on another machine cannot see whether this process is alive.
         with FolderLock(folder.path, exclusive=True, timeout_s=0.0):
             copy_entries = copy_input_files(input_files, folder.path / "files")
             copies = {path: str(folder.path / entry["copy"]) for path, entry in copy_entries.items()}
             specs = [replace_job_paths(spec, copies) for spec in study.jobs]
-            causes: list[str] = []
-            jobs = assign_identities(
-                create_jobs(specs, experiment.arms, folder, engines), session.hosts, causes.append
-            )
-            if options.part is not None:
-                for warning in warn_about_part(jobs, causes):
-                    display.note(warning)
-            elif reuse:
-                for cause in causes:
-                    display.show(Note(cause))
+            jobs = create_jobs(specs, experiment.arms, folder, engines)
+            jobs = _identify_jobs(jobs, session.hosts, options, display, reuse=reuse)
             origin = _store_code(folder, code, options.repeats)
             origin["modules"] = find_user_modules(arms).manifest_entries
             if named_modules(arms):
@@ -262,7 +266,7 @@ def _start_run(
                 jobs = [options.extends.continue_job(job) for job in jobs]
                 origin["extends"] = str(options.extends.original)
             if options.code is not None:
-                origin |= options.code.store(folder.path, arms, jobs, jobs)
+                origin |= options.code.store(folder.path, arms, jobs, starting=jobs)
             settings = _store_settings(folder, experiment, untuned, copy_entries, options.overrides)
             manifest = Manifest.for_new_run(
                 experiment,
@@ -294,9 +298,35 @@ def _start_run(
 
 def _note_unnamed_files(arms: Sequence[Arm], options: RunOptions, display: Progress) -> None:
     """Name the files that the code has read although ``files`` omits them, unless a tuning has done so."""
-    is_new = options.files.folder is not None and options.code is None
-    if is_new and (unnamed := Inventory(arms, options.files).list_unnamed()):
+    if options.files.folder is None or options.code is not None:
+        return
+    unnamed = Inventory(arms, options.files).list_unnamed()
+    if unnamed:
         display.show(Note(f"the run folder has no copy of {describe_unnamed(unnamed, options.files)}"))
+
+
+def _choose_code_to_copy(arms: Sequence[Arm], options: RunOptions) -> UserCode | None:
+    """Return the user's code for a new run folder, or None if ``options.code`` will store the code itself."""
+    if options.code is not None:
+        return None
+    if options.repeats is not None and options.repeats.code is not None:
+        return options.repeats.code
+    return collect_user_code(arms, options.files)
+
+
+def _identify_jobs(
+    jobs: Sequence[Job], hosts: HostFacts, options: RunOptions, display: Progress, *, reuse: bool
+) -> list[Job]:
+    """Return ``jobs`` with their identities. If the run relies on reuse, say why some jobs have none."""
+    causes: list[str] = []
+    identified = assign_identities(jobs, hosts, causes.append)
+    if options.part is not None:
+        for warning in warn_about_part(identified, causes):
+            display.note(warning)
+    elif reuse:
+        for cause in causes:
+            display.show(Note(cause))
+    return identified
 
 
 def _store_settings(
@@ -339,13 +369,20 @@ def _store_late_files(manifest: Manifest, display: Progress) -> None:
     """Copy the modules that the jobs have imported to the run folder, and record their other files."""
     run = manifest.folder.path
     content = read_manifest(run)
-    late = {file for job in content.get("jobs", ()) for file in read_late_files(run / job["folder"])}
+    late_files = set[LateFile]()
+    for job in content.get("jobs", ()):
+        late_files.update(read_late_files(run / job["folder"]))
     try:
-        if (code := read_user_code(run, content)) is None:
+        code = read_user_code(run, content)
+        if code is None:
             return
-        manifest.record_edited_files(list_edited_files(code, late))
-        if late and (extended := add_late_files(code, late)) != code:
-            manifest.record_code(_store_code(manifest.folder, extended, None)["code"])
+        manifest.record_edited_files(list_edited_files(code, late_files))
+        if not late_files:
+            return
+        extended = add_late_files(code, late_files)
+        if extended != code:
+            fields = _store_code(manifest.folder, extended, repeats=None)
+            manifest.record_code(fields["code"])
     except (ConfigError, OSError) as error:
         display.show(
             Note.warning(f"the files that the jobs have read were not copied to the run folder: {error}")
@@ -355,15 +392,20 @@ def _store_late_files(manifest: Manifest, display: Progress) -> None:
 def _note_mixed_rounding(manifest: Manifest, display: Progress) -> None:
     """Add the note about hosts that round differently, if only reused or resumed jobs reveal such hosts."""
     content = read_manifest(manifest.folder.path)
-    trials: dict[str, dict[str, Fingerprint]] = {}
-    for host in (
-        host for job in content.get("jobs", ()) for host in job.get("ran_on", ()) if "trial" in host
-    ):
-        trials.setdefault(host["trial"], {})[host["host"]] = Fingerprint(0.0, host["digest"], "")
-    if not list_rounding_pairs(content):
-        for note in dict.fromkeys(note for trial in trials.values() for note in compare_fingerprints(trial)):
-            display.note(note)
-            manifest.record_notes([note])
+    if list_rounding_pairs(content):
+        return
+    fingerprints_by_trial: dict[str, dict[str, Fingerprint]] = {}
+    for job in content.get("jobs", ()):
+        for host in job.get("ran_on", ()):
+            if "trial" in host:
+                by_host = fingerprints_by_trial.setdefault(host["trial"], {})
+                by_host[host["host"]] = Fingerprint(0.0, host["digest"], "")
+    notes: list[str] = []
+    for by_host in fingerprints_by_trial.values():
+        notes += compare_fingerprints(by_host)
+    for note in dict.fromkeys(notes):
+        display.note(note)
+        manifest.record_notes([note])
 
 
 @announce_if_slow("computing checksums of the data")
@@ -373,7 +415,8 @@ def _checksum_data(specs: Sequence[JobSpec]) -> dict[str, list[str]]:
     tasks = {(spec.arm.data.name, repr(spec.training.task)): spec.training.task for spec in trained}
     checksums: dict[str, list[str]] = {}
     for (name, _), task in tasks.items():
-        if (checksum := checksum_arrays(task.load())) is not None:
+        checksum = checksum_arrays(task.load())
+        if checksum is not None:
             checksums.setdefault(name, []).append(checksum)
     return checksums
 
@@ -402,31 +445,19 @@ def run_and_report(jobs: Sequence[Job], manifest: Manifest, session: Session) ->
     folder, options = manifest.folder, session.options
     manifest.record_resume_options(options.resume_options)
     manifest.write()
-    run, interruption = top_level_folder(folder.path), session.interruption
-    if not interruption.count and not options.on_start(run):
-        interruption.request()
+    run = top_level_folder(folder.path)
+    interruption = session.interruption
+    if interruption.count == 0:
+        may_start = options.on_start(run)
+        if not may_start:
+            interruption.request()
     session.display.add_view(LiveFile(folder))
     stop_requests = StopRequests(run, interruption)
     session.display.add_view(stop_requests)
-    if not any(job.spec.world.has_checkpoints or job.arm.run.clock == "wall" for job in jobs):
-        session.display.add_view(CheckpointHint())
-    if any(job.arm.evaluate.samples is None for job in jobs):
-        session.display.add_view(SlowEvaluationHint())
-    if options.track is not None:
-        session.display.add_view(start_tracking(folder.path, options.track))
-    with reporter(folder.path, session.display) if options.report else nullcontext() as write_report:
-        cores = sum(host_facts["cores"] for host_facts in session.hosts.values())
-        # Run all arms with one seed before the next seed, so that every arm has a curve early.
-        in_order = sorted(jobs, key=attrgetter("seed"))
-        if len(session.hosts) > 1:
-            in_order.sort(key=lambda job: get_start_order(job.spec))
-        scheduler = JobScheduler(
-            in_order, manifest, session.executor, session.display, cores, max_jobs=session.max_jobs
-        )
-        outcome = scheduler.run(session.interruption)
-        manifest.record_cpu_time(
-            session.executor.measure_cpu_s(), time.monotonic() - session.executor.start_s
-        )
+    _add_optional_views(jobs, folder, session)
+    report_context = reporter(folder.path, session.display) if options.report else nullcontext()
+    with report_context as write_report:
+        outcome = _run_jobs(jobs, manifest, session)
         if options.strict and outcome.distrust and outcome.state == "done":
             outcome = replace(outcome, exit_code=NotTrustworthy.exit_code)
         try:
@@ -436,9 +467,8 @@ def run_and_report(jobs: Sequence[Job], manifest: Manifest, session: Session) ->
             (folder.path / "report.html").unlink(missing_ok=True)  # An earlier session's report is outdated.
             if write_report is not None:
                 session.display.note("writing the report")
-                session.display.brief = write_report(
-                    partial(stop_requests.raise_if_urgent, interruption.count)
-                )
+                check_for_stop = partial(stop_requests.raise_if_urgent, interruption.count)
+                session.display.brief = write_report(check_for_stop)
         except Interrupted as error:
             session.display.brief = [], [], ""  # Otherwise the command would read the logs to show a table.
             _raise_unless_done(outcome, folder)
@@ -456,7 +486,35 @@ def run_and_report(jobs: Sequence[Job], manifest: Manifest, session: Session) ->
     return folder.path
 
 
+def _add_optional_views(jobs: Sequence[Job], folder: RunFolder, session: Session) -> None:
+    """Add the hints that may apply to ``jobs``, and the user's experiment tracker, to the display."""
+    if not any(job.spec.world.has_checkpoints or job.arm.run.clock == "wall" for job in jobs):
+        session.display.add_view(CheckpointHint())
+    if any(job.arm.evaluate.samples is None for job in jobs):
+        session.display.add_view(SlowEvaluationHint())
+    if session.options.track is not None:
+        session.display.add_view(start_tracking(folder.path, session.options.track))
+
+
+def _run_jobs(jobs: Sequence[Job], manifest: Manifest, session: Session) -> Outcome:
+    """Run ``jobs`` on the hosts of ``session``, and record the time that they have taken."""
+    cores = sum(host_facts["cores"] for host_facts in session.hosts.values())
+    # Run all arms with one seed before the next seed, so that every arm has a curve early.
+    in_order = sorted(jobs, key=attrgetter("seed"))
+    if len(session.hosts) > 1:
+        in_order.sort(key=lambda job: get_start_order(job.spec))
+    scheduler = JobScheduler(
+        in_order, manifest, session.executor, session.display, cores, max_jobs=session.max_jobs
+    )
+    outcome = scheduler.run(session.interruption)
+    cpu_s = session.executor.measure_cpu_s()
+    elapsed_s = time.monotonic() - session.executor.start_s
+    manifest.record_cpu_time(cpu_s, elapsed_s)
+    return outcome
+
+
 def start_tracking(folder: Path, name: str) -> View:
+    """Return a view that sends the learning curves in ``folder`` to the experiment tracker ``name``."""
     from decentral.launch.runs.tracking import TrackingView  # slow: it also imports the report's dependencies
 
     return TrackingView(folder, name)
@@ -465,7 +523,8 @@ def start_tracking(folder: Path, name: str) -> View:
 def _raise_unless_done(outcome: Outcome, folder: RunFolder, suffix: str = "") -> None:
     """Raise an exception if ``outcome`` says that the run failed or was interrupted.
 
-    The exception's class matches the cause. ``suffix`` is appended to its message.
+    The exception's class matches the cause. A ``suffix`` says why no report was written. It is appended to
+    the message, and the exception then names no run folder.
     """
     if outcome.state == "done":
         return
@@ -473,6 +532,8 @@ def _raise_unless_done(outcome: Outcome, folder: RunFolder, suffix: str = "") ->
     error_types = {
         error_type.exit_code: error_type for error_type in (Interrupted, PreflightError, ConfigError)
     }
-    error = error_types.get(outcome.exit_code, RunFailed)((outcome.cause or "the cause is unknown") + suffix)
+    error_class = error_types.get(outcome.exit_code, RunFailed)
+    cause = outcome.cause or "the cause is unknown"
+    error = error_class(cause + suffix)
     error.run_folder = None if suffix else folder.path
     raise error
