@@ -39,7 +39,8 @@ class FileSet:
         versions = {}
         for part in (path, *included):
             for name in list_module_files(part, follow_links=follow_links):
-                status = os.stat(file := part.parent / name)
+                file = part.parent / name
+                status = os.stat(file)
                 version = [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
                 versions[file.relative_to(path.parent).as_posix()] = version
         return cls(path, dict(sorted(versions.items())))
@@ -60,26 +61,41 @@ class FileSet:
         Raises:
             DataError: a file cannot be read.
         """
-        known = self._read_cache()
-        hashed = {}
+        digests = self._hash_files()
+        is_single_file = self.path.name in digests
+        if is_single_file:
+            return digests[self.path.name]
+        # The checksum does not depend on the name of the folder itself.
+        by_inner_path = {name.partition("/")[2]: digest for name, digest in digests.items()}
+        return hashlib.sha256(json.dumps(by_inner_path).encode()).hexdigest()
+
+    def _hash_files(self) -> dict[str, str]:
+        """Return the hash of each file in ``versions``. The hashes of a large file set are cached on disk."""
+        cached = self._read_cache()  # Each entry is a file's version, followed by its hash.
+        digests = {}
         for name, version in self.versions.items():
-            *known_version, digest = known.get(name, [""])
+            entry = cached.get(name, [])
+            if entry[:-1] == version:
+                digests[name] = str(entry[-1])
+                continue
             try:
-                digest = digest if known_version == version else digest_file(str(self.path.parent / name))
+                digests[name] = digest_file(str(self.path.parent / name))
             except OSError as error:
                 problem = f"{error.filename}: cannot be read ({error.strerror}); fix or remove it"
                 raise DataError(problem) from error
-            hashed[name] = [*version, digest]
-        if self.is_large and hashed != known:
+        entries = {name: [*version, digests[name]] for name, version in self.versions.items()}
+        if self.is_large and entries != cached:
             with suppress(PreflightError):  # Without a cache, the next run hashes the files again.
-                write_atomically(self._locate_cache(), json.dumps(hashed).encode(), mode=0o600)
-        digests = {name.partition("/")[2]: str(entry[-1]) for name, entry in hashed.items()}
-        return digests.get("") or hashlib.sha256(json.dumps(digests).encode()).hexdigest()
+                write_atomically(self._locate_cache(), json.dumps(entries).encode(), mode=0o600)
+        return digests
 
     def _read_cache(self) -> dict[str, list[int | str]]:
-        with suppress(PreflightError):
-            return read_json(self._locate_cache()) if self.is_large else {}
-        return {}
+        if not self.is_large:
+            return {}
+        try:
+            return read_json(self._locate_cache())
+        except PreflightError:
+            return {}
 
     def _locate_cache(self) -> Path:
         return cache_folder() / "checksums" / hashlib.sha256(os.fsencode(self.path.resolve())).hexdigest()
