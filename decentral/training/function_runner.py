@@ -10,7 +10,7 @@ from functools import partial
 from io import BytesIO
 from itertools import count
 from numbers import Number
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
@@ -25,7 +25,6 @@ from decentral.training.devices.gpu import allow_rnn_gradients, explain_gpu_memo
 from decentral.training.devices.mixed_devices import allow_any_device
 from decentral.training.devices.precision import tf32_scope
 from decentral.training.devices.threads import threads_scope
-from decentral.training.engines.eager import StepLoss
 from decentral.training.flat_model import FlatModel, named_tensors
 from decentral.training.frozen_guard import get_frozen_guard
 from decentral.training.function_calls import FrozenModel, FunctionCall, Samples, TaskLoss
@@ -33,6 +32,9 @@ from decentral.training.interfaces import Poll, Sgd
 from decentral.training.losses_and_metrics import Loss
 from decentral.training.randomness.rng_state import RngScope
 from decentral.training.randomness.user_generators import reseed
+
+StepLoss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+"""Computes the loss of the module that is being trained from prepared inputs and their targets."""
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, ClassVar, Literal, TypeAlias
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 import numpy as np
 
@@ -32,10 +32,8 @@ from decentral.training.randomness.user_generators import get_state, reseed, set
 if TYPE_CHECKING:
     import torch
 
-    from decentral.training.function_runner import FunctionRunner
+    from decentral.training.function_runner import FunctionRunner, StepLoss
 
-StepLoss: TypeAlias = "Callable[[torch.Tensor, torch.Tensor], torch.Tensor]"
-"""Computes the loss of the module that is being trained from prepared inputs and their targets."""
 _GENERATOR_KEY_PREFIX = "generator"
 _explain_memory = partial(explain_gpu_memory, "in training", "lower train.batch")
 _explain_state_memory = partial(
