@@ -59,7 +59,9 @@ class DPsgd:
         Each round sets x_i = w_ii * y_i + sum over neighbors j of w_ij * y_j, where y is a trained model.
         """
         full_model = node.fragments()
-        steps_before_send = self.local_steps - self.overlap
+        steps_before_send = self.local_steps
+        if self.overlap:
+            steps_before_send -= 1
         kept = node.keep(gradient=None)
         for t in node.rounds():
             if kept.gradient is not None:
@@ -70,10 +72,15 @@ class DPsgd:
             node.send([(j, model) for j in neighbors])
             if self.overlap:
                 kept.gradient = node.local_update(steps=1)
-            senders = neighbors if self.topology.symmetric else self.topology.sources(node.id, t, 0)
+            senders = neighbors
+            if not self.topology.symmetric:
+                senders = self.topology.sources(node.id, t, 0)
+            mix = self.mix
+            if mix is None:
+                mix = weighted(node.mixing_weights(self.topology, t))
             expected = [(j, 0) for j in senders]
-            mix = self.mix or weighted(node.mixing_weights(self.topology, t))
-            node.update(mix, node.receive(t, expected, then_steps=steps_before_send), full_model)
+            received = node.receive(t, expected, then_steps=steps_before_send)
+            node.update(mix, received, full_model)
 
 
 ALGORITHM = DPsgd

@@ -45,17 +45,9 @@ class LifeCycle:
         """Yield the round numbers of the node, and do the work between its rounds. See ``Node.rounds``."""
         parts = self.parts
         self.has_started = True
-        if parts.replay_log is not None:
-            parts.replay_log.enter_loop()
-        if parts.replay_log is not None and parts.replay_log.resuming:
-            if parts.replay_log.resume():
-                raise RoundsAreOver
-        else:
-            parts.node_log.start()
-            parts.evaluator.evaluate(at_ns=None if parts.schedule.test_every_ns is None else 0)
-            self._record_round_start()
-        while self._core.finished != parts.schedule.max_rounds and self._now() < parts.schedule.limit_ns:
-            if self._core.communicator.stopped:
+        self._enter_loop()
+        while self._core.finished != parts.schedule.max_rounds:
+            if self._now() >= parts.schedule.limit_ns or self._core.communicator.stopped:
                 break
             parts.clock.start_round()
             parts.round_log.start_round(self._now())
@@ -66,7 +58,9 @@ class LifeCycle:
             if parts.synchronous and parts.schedule.may_interrupt_round:
                 parts.model.begin_round()
             averagings = parts.model.choice.averagings
-            yield self._core.finished
+
+            yield self._core.finished  # The algorithm runs its round here.
+
             self._core.communicator.postponed.finish()
             parts.inqueue.check_leftovers(self._core.finished)
             if parts.model.choice.count_deferred():
@@ -75,14 +69,32 @@ class LifeCycle:
             parts.evaluator.end_round(averagings)
             parts.model.statistics.end_round()
             self._core.finished += 1
-            sat_out = parts.schedule.evaluates_server and parts.synchronous and not parts.steps.count
-            if sat_out and self._core.id != self._core.n:
+            # A client that sat out the round keeps its learning rate schedule in step with the server.
+            has_server_rounds = parts.schedule.evaluates_server and parts.synchronous
+            if has_server_rounds and parts.steps.count == 0 and self._core.id != self._core.n:
                 parts.steps.move_schedule(self._core.finished, parts.local_steps)
             parts.round_log.write(parts.steps.train_loss)
             if parts.schedule.is_evaluation_due(self._core.finished):
                 parts.evaluator.evaluate()
             self._record_round_start()
         self._rounds_finished = True
+
+    def _enter_loop(self) -> None:
+        """Continue from the node's checkpoint if it has one. Otherwise, start its log and evaluate it."""
+        parts = self.parts
+        if parts.replay_log is not None:
+            parts.replay_log.enter_loop()
+            if parts.replay_log.resuming:
+                had_finished = parts.replay_log.resume()
+                if had_finished:
+                    raise RoundsAreOver
+                return
+        parts.node_log.start()
+        if parts.schedule.test_every_ns is None:
+            parts.evaluator.evaluate()
+        else:
+            parts.evaluator.evaluate(at_ns=0)
+        self._record_round_start()
 
     def _record_round_start(self) -> None:
         """Let the replay log save the node's state between two rounds, if a checkpoint may need it."""
@@ -122,12 +134,15 @@ class LifeCycle:
         serving = parts.requests.rule is not None
         keeps_rounds = parts.synchronous or parts.sending.keeps_rounds
         # A node keeps its send queue if other nodes may wait for its last round or for its answers.
-        drop = not (keeps_rounds or serving or parts.requests.declares_answers)
+        keeps_queue = keeps_rounds or serving or parts.requests.declares_answers
         if parts.schedule.merge_at_end:
-            parts.final_averager.average(drop=drop)
+            parts.final_averager.average(drop=not keeps_queue)
+            keeps_queue = True  # Other nodes may still wait for this node's part of the average.
         parts.evaluator.evaluate_next_point()
-        evaluate = None if serving else partial(parts.evaluator.evaluate, final=True)
-        self._core.communicator.leave(drop=drop and not parts.schedule.merge_at_end, evaluate=evaluate)
+        evaluate = None
+        if not serving:  # Otherwise, ``serve_until_end`` evaluates the final model.
+            evaluate = partial(parts.evaluator.evaluate, final=True)
+        self._core.communicator.leave(drop=not keeps_queue, evaluate=evaluate)
         if parts.replay_log is not None:
             parts.replay_log.finish_rounds()
         self.serve_until_end()
@@ -165,5 +180,6 @@ class LifeCycle:
     def export_model(self) -> FloatArray:
         """Return the node's whole vector in the layout of saved models. The result may share its memory."""
         parts = self.parts
-        whole = parts.model.whole
-        return to_stored_order(whole, parts.shapes) if parts.has_torch_order else whole
+        if parts.has_torch_order:
+            return to_stored_order(parts.model.whole, parts.shapes)
+        return parts.model.whole

@@ -52,7 +52,7 @@ from decentral.node.waiting import Waiter
 from decentral.seeding import Seeds
 from decentral.training.function_calls import FunctionHost
 from decentral.training.gradients import StepSettings
-from decentral.training.interfaces import Learner, Poll
+from decentral.training.interfaces import Learner, Poll, Shapes
 
 # The layering forbids importing these packages at run time. Nodes only receive their objects.
 if TYPE_CHECKING:
@@ -63,7 +63,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 # Cache the enum members, because looking them up would dominate the handling of most messages.
-_REPLY, _MODEL_REPLY, _MERGE = Kind.REPLY, Kind.MODEL_REPLY, Kind.MERGE
+_REPLY = Kind.REPLY
+_MODEL_REPLY = Kind.MODEL_REPLY
+_MERGE = Kind.MERGE
 
 
 class NodeParts:
@@ -132,6 +134,8 @@ class NodeParts:
         sending: SendRules,
     ) -> None:
         d = sum(layout.sizes)
+        participants = n + 1 if has_server else n
+        is_server = id == n
         self.layout = layout
         self.sending = sending
         self.learner = learner
@@ -147,9 +151,9 @@ class NodeParts:
         self.has_unchanged_model = has_unchanged_model
         self.has_asynchronous_server = has_server and not synchronous
         counts_server_rounds = has_server and not schedule.has_coordinator
-        self.follows_server = counts_server_rounds and not synchronous and id != n
+        self.follows_server = counts_server_rounds and not synchronous and not is_server
         self.has_torch_order = layout.torch_shapes is not None and functions is not None
-        self.shapes = layout.shapes or layout.torch_shapes or (("x", (d,)),)
+        self.shapes = _choose_shapes(layout)
         self.sends_any_time = sending.sends_any_time  # A checkpoint may change this rule.
         self._now = communicator.now_ns
         self._training_s = 0.0  # The wall-clock duration of the latest training.
@@ -174,14 +178,14 @@ class NodeParts:
             communicator,
             traffic,
             node=id,
-            n=n + has_server,
+            n=participants,
             d=d,
             copies_messages=sending.copies_messages,
             staggers_receivers=sending.staggers_receivers,
             first_receiver=sending.first_receiver,
             labels_roles=sending.keeps_rounds,
         )
-        self.core = core = NodeCore(
+        core = NodeCore(
             id=id,
             n=n,
             d=d,
@@ -191,6 +195,7 @@ class NodeParts:
             outqueue=outqueue,
             traffic=traffic,
         )
+        self.core = core
         self.loop_guard = LoopGuard(id, self._now, schedule, n, local_steps)
         self.timer = SendTimer(outqueue, pace)
         self.evaluator = Evaluator(
@@ -202,12 +207,13 @@ class NodeParts:
             averages_with_partners=self._averages_with_partners,
         )
         communicator.follow_evaluations(lambda: self.evaluator.next_point_ns)
+        has_placeholder_samples = layout.untrained and functions is None
         self.steps = LocalSteps(
             core,
             learner,
             self.evaluator,
             settings=step_settings or StepSettings(lr=0.0, batch=1),
-            sample_count=PLACEHOLDER_SAMPLES if layout.untrained and functions is None else sample_count,
+            sample_count=PLACEHOLDER_SAMPLES if has_placeholder_samples else sample_count,
             now=self._now,
             compute=self._compute_online,
         )
@@ -236,8 +242,11 @@ class NodeParts:
             round_ns=None if counts_server_rounds else schedule.round_ns,
             is_real_time=schedule.is_real_time,
             now=self._now,
-            counts_bytes=schedule.evaluates_server and id == n,
+            counts_bytes=schedule.evaluates_server and is_server,
         )
+        initial_model = None
+        if fresh is not None:
+            initial_model = partial(self.steps.restart, fresh)
         self.rejoiner = Rejoiner(
             core,
             clock=self.clock,
@@ -246,7 +255,7 @@ class NodeParts:
             timer=self.timer,
             learner=learner,
             pace=pace,
-            initial_model=None if fresh is None else partial(self.steps.restart, fresh),
+            initial_model=initial_model,
             limit_ns=schedule.limit_ns,
         )
         self.final_averager = FinalAverager(
@@ -276,7 +285,7 @@ class NodeParts:
             follows_server=self.follows_server,
             may_stay_idle=self.follows_server or schedule.has_coordinator,
         )
-        self.links = LinkView(id, n + has_server, communicator, sending.find_link)
+        self.links = LinkView(id, participants, communicator, sending.find_link)
 
     # Computing
 
@@ -327,7 +336,9 @@ class NodeParts:
         ``then_steps`` is the number of local steps that the node will train before it sends again.
         """
         self.loop_guard.count(POLL_COST)
-        self.accept(self.core.communicator.collect(self.clock.lookahead_ns(then_steps)))
+        lookahead_ns = self.clock.lookahead_ns(then_steps)
+        arrived = self.core.communicator.collect(lookahead_ns)
+        self.accept(arrived)
 
     def accept(self, messages: Iterable[Message]) -> None:
         """Put each arrived message into the receive queue, unless it needs special handling.
@@ -377,3 +388,13 @@ class NodeParts:
         self.model.choice.took_messages(len(messages))
         self.round_log.note_taken(messages)
         self.core.communicator.note_taken(messages)
+
+
+def _choose_shapes(layout: ModelLayout) -> Shapes:
+    """Return the names and shapes of the model's tensors. Without any, the model is the one tensor ``x``."""
+    if layout.shapes:
+        return layout.shapes
+    if layout.torch_shapes:
+        return layout.torch_shapes
+    d = sum(layout.sizes)
+    return (("x", (d,)),)
