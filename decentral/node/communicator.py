@@ -71,6 +71,7 @@ from decentral.node.timekeeper_protocol import (
     Stop,
     TargetReached,
     TimekeeperMessage,
+    TransferUpdate,
 )
 from decentral.state import Stateful
 from decentral.training.interfaces import Poll, Scores
@@ -212,14 +213,18 @@ class FailedPeers(dict[int, int]):
         time until the next grace period ends. It is 0 if a period has ended since the previous call, so that
         the caller cannot miss that end. It is None if all periods were already over at the previous call.
         """
-        previous_call_s, self._last_call_s = self._last_call_s, self._clock()
-        remaining = (
-            at_s - self._last_call_s for at_s in self._grace_end_s.values() if at_s > previous_call_s
-        )
-        return min((max(0.0, seconds) for seconds in remaining), default=None)
+        now_s = self._clock()
+        unreported_ends_s = [end_s for end_s in self._grace_end_s.values() if end_s > self._last_call_s]
+        self._last_call_s = now_s
+        if not unreported_ends_s:
+            return None
+        return max(0.0, min(unreported_ends_s) - now_s)
 
 
 T = TypeVar("T")
+
+_FIRST_REQUEST_TAG = -2
+"""The tags of requests count down from this number, so they differ from all rounds and from ``ANY_TAG``."""
 
 
 class Communicator(Stateful):
@@ -257,7 +262,8 @@ class Communicator(Stateful):
     SAVED_AS: ClassVar[Mapping[str, str]] = {"_pending_answers": "_owed"}
     NOT_SAVED: ClassVar[str] = (
         "_node _client _eager _pushes_at_once _limit_ns payload_bytes flush_log _server _tentative "
-        "was_complete was_in_vain answers_read_model _before_looks _dropped postponed"
+        "was_complete was_in_vain answers_read_model _dropped postponed "
+        "_bound_before_looks_ns _totals_before_looks"
     )
     NO_LONGER_SAVED: ClassVar[str] = "_flush"
     OPTIONAL: ClassVar[str] = "ages"
@@ -286,13 +292,16 @@ class Communicator(Stateful):
         self.totals = Totals(0, 0, 0, 0)
         self.losses = FailedPeers()
         self.missed = 0
-        self.interrupted = self.was_complete = self.was_in_vain = False
+        self.interrupted = False
+        self.was_complete = False
+        self.was_in_vain = False
         self.answers_read_model = False
         self.flush_log: Callable[[], None] = lambda: None
         self.postponed = PostponedWork()
         self._node = node
         self._client = client
-        self._eager = self._pushes_at_once = eager
+        self._eager = eager
+        self._pushes_at_once = eager
         self._limit_ns = limit_ns
         self.payload_bytes = payload_bytes
         self._now_ns = 0
@@ -312,8 +321,9 @@ class Communicator(Stateful):
         self._tentative = False
         self._answer: AdvanceGrant | None = None  # A grant that has been received but not applied.
         self._stopped: Stop | None = None
-        # The lower time bound and the totals before the latest calls of ``collect``, if these found nothing.
-        self._before_looks: tuple[int, Totals] | None = None
+        # A "look" is a call of ``collect``. The bound is None unless the latest looks have found nothing.
+        self._bound_before_looks_ns: int | None = None
+        self._totals_before_looks = self.totals
 
     @property
     def meta_bytes(self) -> int:
@@ -421,7 +431,7 @@ class Communicator(Stateful):
             The result of ``work``, and the newly arrived messages if the timekeeper was contacted.
         """
         end_ns = self._now_ns + duration_ns
-        self._before_looks = None
+        self._bound_before_looks_ns = None
         exceeds_bound = self._promised_ns < end_ns
         if exceeds_bound:
             # Raise the lower time bound first, so that other nodes can advance during the work.
@@ -431,14 +441,17 @@ class Communicator(Stateful):
         # An evaluation does not poll. If other nodes may still need payloads, it therefore follows the work.
         if self._eager:
             self.flush_log()
-        result = work(None if self._eager and self._server is None else self._poll)
+        others_may_wait = not self._eager or self._server is not None
+        result = work(self._poll if others_may_wait else None)
         self.flush_log()
         self._now_ns = end_ns
-        if exceeds_bound or self._server is not None or self.peer_totals is not None:
-            if not exceeds_bound:
-                self._request_advance(wake_ns=end_ns, tag=COMPUTING)
-            return result, self._wait_for_grant(lambda: "the end of its local training", patient=patient)
-        return result, []
+        if not exceeds_bound:
+            needs_grant = self._server is not None or self.peer_totals is not None
+            if not needs_grant:
+                return result, []
+            self._request_advance(wake_ns=end_ns, tag=COMPUTING)
+        arrived = self._wait_for_grant(lambda: "the end of its local training", patient=patient)
+        return result, arrived
 
     def can_postpone(self, duration_ns: int) -> bool:
         """Return whether a training needs no grant. A node must not wait for one while it could train."""
@@ -447,7 +460,7 @@ class Communicator(Stateful):
     def postpone(self, training: Callable[[Poll | None], object], duration_ns: int) -> None:
         """Like ``compute``, but run ``training`` after the node's next request to the timekeeper."""
         end_ns = self._now_ns + duration_ns
-        self._before_looks = None
+        self._bound_before_looks_ns = None
         self._confirm_lookahead(end_ns)
         self.postponed.add(self.flush_log)
         self.postponed.add(partial(training, None))
@@ -456,7 +469,10 @@ class Communicator(Stateful):
     def _confirm_lookahead(self, end_ns: int) -> None:
         """Tell the timekeeper that the node sends nothing before ``end_ns``, if that was only tentative."""
         if self._tentative:
-            self._client.request_advance(AdvanceRequest(self._node, self._now_ns, [], BUSY, 0, end_ns, 0))
+            notice = AdvanceRequest(
+                self._node, self._now_ns, puts=[], tag=BUSY, needed=0, wake_ns=end_ns, lookahead_ns=0
+            )
+            self._client.request_advance(notice)
 
     def put(
         self,
@@ -481,20 +497,26 @@ class Communicator(Stateful):
         """
         when_ns = self.now_ns() if at_ns is None else at_ns
         self._check_lower_bound("enqueues messages", when_ns)
-        if when_ns < (latest_ns := max(self._now_ns, self._last_put_ns)):
+        latest_ns = max(self._now_ns, self._last_put_ns)
+        if when_ns < latest_ns:
             raise RunFailed(
                 f"node {self._node} enqueues messages for the time {when_ns / NS_PER_S:.6f} s, but it has "
                 f"already reached {latest_ns / NS_PER_S:.6f} s; enqueue messages in order of time"
             )
         self._last_put_ns = when_ns
-        if self._before_looks is not None:  # Without the looks, this call would have withdrawn the bound.
-            self._before_looks = self._now_ns, self._before_looks[1]
-        items, numbered, is_request = [], [], role is Role.REQUEST
+        if self._bound_before_looks_ns is not None:
+            # Without the looks, this call would have withdrawn the bound.
+            self._bound_before_looks_ns = self._now_ns
+        is_request = role is Role.REQUEST
+        items: list[MessageInfo] = []  # for the timekeeper
+        numbered: list[Outgoing] = []  # for the receivers
         sizes: dict[int, int] = {}  # Messages of the same size share one integer in memory.
         for destination, message in outgoing:
             sequence = self._sequence
             self._sequence += 1
-            tag = -2 - sequence if is_request else message.round
+            tag = message.round
+            if is_request:
+                tag = _FIRST_REQUEST_TAG - sequence
             nbytes = self.payload_bytes(message)
             nbytes = sizes.setdefault(nbytes, nbytes)
             receiver = index(destination)  # Logs and msgpack reject the NumPy integers of random choices.
@@ -518,7 +540,7 @@ class Communicator(Stateful):
             The tag to pass to ``wait`` in order to wait for the answer. The tag is -2 or less, so it differs
                 from the tags of other messages, which are round numbers, and from ``ANY_TAG``.
         """
-        tag = -2 - self._sequence
+        tag = _FIRST_REQUEST_TAG - self._sequence
         self.put([(destination, message)], role=Role.REQUEST)
         return tag
 
@@ -529,9 +551,12 @@ class Communicator(Stateful):
             lookahead_ns: For how long the node guarantees to send no new message, so that other nodes can run
                 ahead. This is the duration of the node's next training, or 0.
         """
-        description = "the messages that have arrived so far"
         return self.wait(
-            tag=ANY_TAG, count=0, until_ns=0, lookahead_ns=lookahead_ns, describe=description.__str__
+            tag=ANY_TAG,
+            count=0,
+            until_ns=0,
+            lookahead_ns=lookahead_ns,
+            describe=lambda: "the messages that have arrived so far",
         )
 
     def forget_empty_looks(self) -> None:
@@ -539,8 +564,9 @@ class Communicator(Stateful):
 
         A look changes when the node next contacts the timekeeper, and with that the traffic in its log.
         """
-        if self._before_looks is not None and self._tentative:
-            self._promised_ns, self.totals = self._before_looks
+        if self._bound_before_looks_ns is not None and self._tentative:
+            self._promised_ns = self._bound_before_looks_ns
+            self.totals = self._totals_before_looks
 
     def wait(
         self,
@@ -572,9 +598,10 @@ class Communicator(Stateful):
             Deadlock: All nodes are waiting, and no message is in transit.
         """
         if count:
-            self._before_looks = None
-        elif self._before_looks is None:
-            self._before_looks = self._promised_ns, self.totals
+            self._bound_before_looks_ns = None
+        elif self._bound_before_looks_ns is None:
+            self._bound_before_looks_ns = self._promised_ns
+            self._totals_before_looks = self.totals
         until_ns = max(until_ns, self.now_ns())
         self._request_advance(wake_ns=until_ns, tag=tag, count=count, lookahead_ns=lookahead_ns)
         if count:  # Otherwise no time passes, and other nodes still wait for this node's next action.
@@ -586,12 +613,14 @@ class Communicator(Stateful):
         message = self._wait_for_payload(placeholder.sender, placeholder.sequence)
         if message is None:
             raise RunFailed(f"node {placeholder.sender} failed before it sent a message to node {self._node}")
-        return message if placeholder.delays is None else message.with_delays(placeholder.delays)
+        if placeholder.delays is None:
+            return message
+        return message.with_delays(placeholder.delays)
 
     def note_taken(self, messages: Sequence[Message]) -> None:
         """Record that the algorithm takes the arrived ``messages`` now."""
         if messages:
-            self._before_looks = None
+            self._bound_before_looks_ns = None
         if self.ages is not None:
             self.ages.take(messages, self.now_ns())
 
@@ -627,7 +656,8 @@ class Communicator(Stateful):
             )
             self._answer_requests(wait=False)
         self._answer_requests(wait=True)
-        self._now_ns = self._stopped.at_ns if self._server is not None else self._now_ns
+        if self._server is not None:
+            self._now_ns = self._stopped.at_ns
         self.totals = self._stopped.totals
 
     def _check_lower_bound(self, action: str, at_ns: int) -> None:
@@ -638,13 +668,14 @@ class Communicator(Stateful):
         the node is doing, for the error message. A tentative announcement is withdrawn instead, because the
         timekeeper does not know it.
         """
-        if at_ns < self._promised_ns and self._tentative:
-            self._promised_ns = self._now_ns
-        elif at_ns < self._promised_ns:
+        if at_ns >= self._promised_ns:
+            return
+        if not self._tentative:
             raise RunFailed(
                 f"node {self._node} {action} at {at_ns / NS_PER_S:.6f} s, but it announced local steps "
                 "when it received messages and must train first; pass then_steps=0 when you receive"
             )
+        self._promised_ns = self._now_ns
 
     def _request_advance(
         self, *, wake_ns: int, tag: int = ANY_TAG, count: int = 0, lookahead_ns: int = 0
@@ -654,13 +685,17 @@ class Communicator(Stateful):
         The request also reports the messages that the node has enqueued since its previous request.
         """
         self._check_lower_bound("receives messages or trains", self._now_ns)
-        puts, self._puts = self._puts, []
-        firm_ns = 0 if self._tentative else lookahead_ns
-        request = AdvanceRequest(self._node, self._now_ns, puts, tag, count, wake_ns, firm_ns)
-        if count and request.listens:  # A longer run needs the deadline that the time limit hides.
-            wake_ns = min(wake_ns, max(self._limit_ns, self._now_ns))
-            request = request._replace(wake_ns=wake_ns, until_ns=request.wake_ns)
-        self._lookahead_ns, self._wake_ns = lookahead_ns, wake_ns
+        firm_lookahead_ns = 0 if self._tentative else lookahead_ns
+        request = AdvanceRequest(self._node, self._now_ns, self._puts, tag, count, wake_ns, firm_lookahead_ns)
+        self._puts = []
+        if count and request.listens:
+            # The time limit ends the wait. A run that is extended later still needs the node's own deadline.
+            own_deadline_ns = wake_ns
+            limit_ns = max(self._limit_ns, self._now_ns)
+            wake_ns = min(own_deadline_ns, limit_ns)
+            request = request._replace(wake_ns=wake_ns, until_ns=own_deadline_ns)
+        self._lookahead_ns = lookahead_ns
+        self._wake_ns = wake_ns
         self._client.request_advance(request)
         self.postponed.finish()
 
@@ -677,39 +712,49 @@ class Communicator(Stateful):
         while self._answer is None:
             self._receive_input(describe, patient=patient, payloads=bool(self._unserved))
             self._answer_requests(wait=False)
-        grant, self._answer = self._answer, None
+        grant = self._answer
+        self._answer = None
         self._answer_requests(wait=True)
         self._now_ns = grant.at_ns
         self.was_complete = grant.complete
         self.was_in_vain = grant.in_vain
         self.interrupted = not grant.complete and grant.at_ns < self._wake_ns
         lookahead_ns = 0 if self.interrupted else self._lookahead_ns
-        self._promised_ns = max(grant.at_ns, min(grant.at_ns + lookahead_ns, self._limit_ns))
+        lookahead_end_ns = min(grant.at_ns + lookahead_ns, self._limit_ns)
+        self._promised_ns = max(grant.at_ns, lookahead_end_ns)
         self.totals = grant.totals
-        payloads = self._collect_payloads(grant)
-        if grant.delays:
-            payloads = [
-                payload and payload.with_delays(delays)
-                for payload, delays in zip(payloads, grant.delays, strict=True)
-            ]
+        ages_ns = None
         if grant.measured is not None and self.peer_totals is not None:
             self.peer_totals.update(grant.measured.totals)
-            payloads = [
-                payload and payload._replace(stamp_ns=grant.at_ns - age_ns)
-                for payload, age_ns in zip(payloads, grant.measured.ages_ns, strict=True)
-            ]
-        return [payload for payload in payloads if payload is not None]
+            ages_ns = grant.measured.ages_ns
+        return self._collect_messages(grant, ages_ns)
 
-    def _collect_payloads(self, grant: AdvanceGrant) -> list[Message | None]:
-        """Return the result of ``_wait_for_payload`` for each arrived message, or its placeholder."""
-        placeholders = {
-            index: create_placeholder(*grant.arrived[index], round_, slot)
-            for index, round_, slot in grant.early
-        }
-        return [
-            placeholders.get(index) or self._wait_for_payload(sender, sequence)
-            for index, (sender, sequence) in enumerate(grant.arrived)
-        ]
+    def _collect_messages(self, grant: AdvanceGrant, ages_ns: Sequence[int] | None) -> list[Message]:
+        """Wait for the payloads of the messages that ``grant`` reports, and return these messages.
+
+        An early message is returned as a placeholder. If the node measures its links, ``ages_ns`` says how
+        long before the grant each message has arrived.
+        """
+        placeholders = {}
+        for position, round_, slot in grant.early:
+            sender, sequence = grant.arrived[position]
+            placeholders[position] = create_placeholder(sender, sequence, round_, slot)
+        delays = grant.delays
+        assert not delays or len(delays) == len(grant.arrived)
+        assert ages_ns is None or len(ages_ns) == len(grant.arrived)
+        messages = []
+        for position, (sender, sequence) in enumerate(grant.arrived):
+            message = placeholders.get(position)
+            if message is None:
+                message = self._wait_for_payload(sender, sequence)
+            if message is None:  # The sender has failed.
+                continue
+            if delays:
+                message = message.with_delays(delays[position])
+            if ages_ns is not None:
+                message = message._replace(stamp_ns=grant.at_ns - ages_ns[position])
+            messages.append(message)
+        return messages
 
     def _poll(self, until: int | None = None) -> None:
         """Handle pending input from the timekeeper and from other nodes while this node is training.
@@ -719,38 +764,45 @@ class Communicator(Stateful):
         """
         may_answer = until is None or not self.answers_read_model
         while True:
-            while (incoming := self._client.receive(False, str, payloads=bool(self._unserved))) is not None:
+            # This call does not block, so an empty description of the wait is enough.
+            incoming = self._client.receive(False, str, payloads=bool(self._unserved))
+            if incoming is not None:
                 self._handle_input(incoming)
+                continue
             if may_answer:
                 self._answer_requests(wait=False)
-            if until is None or self._client.wait_readable(until, payloads=bool(self._unserved)):
+            if until is None:
+                return
+            has_computed = self._client.wait_readable(until, payloads=bool(self._unserved))
+            if has_computed:
                 return
 
-    def _handle_input(self, incoming: Incoming | None) -> None:
+    def _handle_input(self, incoming: Incoming) -> None:
         """Handle one input: a message from the timekeeper, or a batch of payloads from another node."""
-        if incoming is None:
-            return
         if isinstance(incoming, list):
             self._receive_buffer.put(incoming)
-            return
-        if isinstance(incoming, NodeFailed):
-            self.losses.add(incoming.peer, incoming.at_ns, self._client.disconnect(incoming.peer))
-            return
-        if isinstance(incoming, AdvanceGrant):
+        elif isinstance(incoming, AdvanceGrant):
             self._answer = incoming
+            self._unserved.extend(incoming.served)
+            self._push_started(incoming.started)
+            self._dropped += incoming.dropped
+        elif isinstance(incoming, TransferUpdate):
+            self._unserved.extend(incoming.served)
+            self._push_started(incoming.started)
+            self._dropped += incoming.dropped
         elif isinstance(incoming, Stop):
             self._stopped = incoming
+            self._unserved.extend(incoming.served)
+            self._push_started(incoming.started)
+        elif isinstance(incoming, NodeFailed):
+            grace_s = self._client.disconnect(incoming.peer)
+            self.losses.add(incoming.peer, incoming.at_ns, grace_s)
         elif isinstance(incoming, TargetReached):
             self.target_reached_ns = incoming.at_ns
-            return
-        elif isinstance(incoming, NodesFinished):
+        else:
+            assert isinstance(incoming, NodesFinished)
             assert self.finished_peers is not None
             self.finished_peers.update(incoming.peers)
-            return
-        self._unserved.extend(incoming.served)
-        self._push_started(incoming.started)
-        if not isinstance(incoming, Stop):
-            self._dropped += incoming.dropped
 
     def _push_started(self, started: Sequence[int]) -> None:
         """Send the payloads of the messages whose transfers have started on the emulated network.
@@ -760,7 +812,8 @@ class Communicator(Stateful):
         """
         ready = []
         for sequence in started:
-            entry = (self._send_buffer if sequence >= 0 else self._replies).take(sequence)
+            buffer = self._send_buffer if sequence >= 0 else self._replies
+            entry = buffer.take(sequence)
             if entry is None:
                 self._pending_answers.add(sequence)
             else:
@@ -771,7 +824,7 @@ class Communicator(Stateful):
     def _push(self, outgoing: Sequence[Outgoing]) -> None:
         """Send payloads to their receivers, except to failed peers."""
         if self.losses:
-            outgoing = [entry for entry in outgoing if entry[0] not in self.losses]
+            outgoing = [(receiver, message) for receiver, message in outgoing if receiver not in self.losses]
         self._client.push(outgoing)
 
     def _answer_requests(self, *, wait: bool) -> None:
@@ -784,40 +837,54 @@ class Communicator(Stateful):
         node's current emulated time.
         """
         for _ in range(len(self._unserved)):
-            requester, request, reply, ping, delays, form, arrived_ns = self._unserved[0]
-            has_payload = ping or self._receive_buffer.has(requester, request)
-            if not has_payload and not wait and not self.losses.is_silent(requester):
-                return
-            message = None if ping else self._wait_for_payload(requester, request)
-            self._unserved.popleft()
-            if message is None and not ping:  # The requester has failed, so it needs no answer.
-                self._pending_answers.discard(reply)
+            served = self._unserved[0]
+            if served.ping:  # The answer to a ping needs no payload.
+                self._unserved.popleft()
+                self._answer_request(served, None)
                 continue
-            if self._server is None:
-                raise RunFailed(
-                    f"node {self._node} received a request from node {requester}, but does not answer "
-                    f"requests; call node.{'answer_pings' if ping else 'serve'} before the first round"
-                )
-            if delays is not None and self.ages is not None:
-                self.ages.add(delays, buffer_ns=0)
-            with self._shown_time(arrived_ns):
-                answer = self._server(requester, message)._replace(sequence=reply)
-            if form is not None:
-                self._check_answer(answer, form)
-            self._replies.put(reply, (requester, answer))
-            if reply in self._pending_answers:
-                self._pending_answers.remove(reply)
-                self._push_started([reply])
+            has_payload = self._receive_buffer.has(served.requester, served.request)
+            if not has_payload and not wait and not self.losses.is_silent(served.requester):
+                return
+            message = self._wait_for_payload(served.requester, served.request)
+            self._unserved.popleft()
+            if message is None:  # The requester has failed, so it needs no answer.
+                self._pending_answers.discard(served.reply)
+            else:
+                self._answer_request(served, message)
         if self._dropped and not self._unserved:  # A dropped answer must first have been computed.
             for sequence in self._dropped:
-                (self._send_buffer if sequence >= 0 else self._replies).discard(sequence)
+                buffer = self._send_buffer if sequence >= 0 else self._replies
+                buffer.discard(sequence)
             self._dropped.clear()
+
+    def _answer_request(self, served: Served, message: Message | None) -> None:
+        """Compute the answer to ``message``, which is None for a ping. Push it if its transfer has begun."""
+        requester = served.requester
+        reply = served.reply
+        if self._server is None:
+            method = "answer_pings" if served.ping else "serve"
+            raise RunFailed(
+                f"node {self._node} received a request from node {requester}, but does not answer "
+                f"requests; call node.{method} before the first round"
+            )
+        if served.delays is not None and self.ages is not None:
+            self.ages.add(served.delays, buffer_ns=0)
+        with self._shown_time(served.arrived_ns):
+            answer = self._server(requester, message)
+        answer = answer._replace(sequence=reply)
+        if served.form is not None:
+            self._check_answer(answer, served.form)
+        self._replies.put(reply, (requester, answer))
+        if reply in self._pending_answers:
+            self._pending_answers.remove(reply)
+            self._push_started([reply])
 
     @contextmanager
     def _shown_time(self, at_ns: int | None) -> Iterator[None]:
         """Let the node's clock show ``at_ns`` inside the ``with`` block, unless that is None."""
         own_ns = self._now_ns
-        self._now_ns = own_ns if at_ns is None else at_ns
+        if at_ns is not None:
+            self._now_ns = at_ns
         try:
             yield
         finally:
@@ -825,7 +892,8 @@ class Communicator(Stateful):
 
     def _check_answer(self, answer: Message, expected: AnswerForm) -> None:
         """Raise ``RunFailed`` unless ``answer`` is the message that the network has been told of."""
-        if (form := self._find_form(answer)) != expected:
+        form = self._find_form(answer)
+        if form != expected:
             raise RunFailed(
                 f"node {self._node} answers a ping with {form.describe()}, but the network expects "
                 f"{expected.describe()}; every answer must be like the example that you declare with "
@@ -837,11 +905,15 @@ class Communicator(Stateful):
 
         Return None if the sender failed before it delivered the payload.
         """
-        take_staged, take_received = self._client.take_staged, self._receive_buffer.take
-        while (message := take_staged(sender, sequence) or take_received(sender, sequence)) is None:
-            description = f"the payload of message {sequence} from node {sender}"
-            silent = self.losses.is_silent(sender)  # Even then, its payload may be among the unread input.
-            if not self._receive_input(description.__str__, block=not silent) and silent:
+        while True:
+            message = self._client.take_staged(sender, sequence)
+            if message is None:
+                message = self._receive_buffer.take(sender, sequence)
+            if message is not None:
+                break
+            is_silent = self.losses.is_silent(sender)  # Even then, its payload may be among the unread input.
+            had_input = self._receive_input(partial(_describe_payload, sender, sequence), block=not is_silent)
+            if is_silent and not had_input:
                 self.missed += 1
                 return None
         if not self._eager:
@@ -856,9 +928,17 @@ class Communicator(Stateful):
         If ``block`` is true, wait for input. After a peer has failed, the wait also ends when no more
         payloads from that peer can arrive. See ``TimekeeperClient.receive`` for the other arguments.
         """
-        within_s = self.losses.next_timeout_s() if self.losses else None
+        within_s = None
+        if self.losses:
+            within_s = self.losses.next_timeout_s()
         incoming = self._client.receive(
             block, describe, patient=patient, within_s=within_s, payloads=payloads
         )
+        if incoming is None:
+            return False
         self._handle_input(incoming)
-        return incoming is not None
+        return True
+
+
+def _describe_payload(sender: int, sequence: int) -> str:
+    return f"the payload of message {sequence} from node {sender}"
