@@ -47,7 +47,7 @@ from typing import Any, ClassVar, TypeAlias
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import Deadlock
 from decentral.messages import ANY_TAG, LIKE_PING, AnswerForm, Delays, MessageInfo, QueueRule, Role, Served
-from decentral.network.links import Arrival, Links
+from decentral.network.links import ARRIVAL_PHASE, Arrival, Links
 from decentral.node.timekeeper_protocol import (
     BUSY,
     COMPUTING,
@@ -118,34 +118,45 @@ class LogicalProcess:
 
 def make_deadlock_error(nodes: Sequence[LogicalProcess]) -> Deadlock:
     """Return a ``Deadlock`` error that lists what each blocked node waits for."""
-    blocked = [
-        (node_id, node, node.advance_request) for node_id, node in enumerate(nodes) if node.advance_request
-    ]
-    lines = [f"deadlock: {len(blocked)} nodes wait for messages, but no message is being sent"]
-    for node_id, node, advance_request in blocked[:_MAX_LISTED_NODES]:
-        missing = advance_request.needed - node.counts.get(advance_request.tag, 0)
-        description = f"{missing} more messages" + (
-            f" of round {advance_request.tag}" if advance_request.tag > ANY_TAG else ""
-        )
-        if advance_request.tag < ANY_TAG:
+    requests = [node.advance_request for node in nodes if node.advance_request is not None]
+    lines = [f"deadlock: {len(requests)} nodes wait for messages, but no message is being sent"]
+    for request in requests[:_MAX_LISTED_NODES]:
+        missing = request.needed - nodes[request.node].counts.get(request.tag, 0)
+        if request.tag < ANY_TAG:
             description = "the answer to its request"
-        since_s = advance_request.at_ns / NS_PER_S
-        lines.append(f"  node {node_id} waits for {description} (since {since_s:.6f} s)")
-    if len(blocked) > _MAX_LISTED_NODES:
-        lines.append(f"  and {len(blocked) - _MAX_LISTED_NODES} more")
-    longest_waiting, node, _ = min(blocked, key=lambda entry: (entry[2].at_ns, entry[0]))
-    return Deadlock("\n".join(lines), longest_waiting, sorted({sender for sender, _ in node.arrived}))
+        elif request.tag == ANY_TAG:
+            description = f"{missing} more messages"
+        else:
+            description = f"{missing} more messages of round {request.tag}"
+        since_s = request.at_ns / NS_PER_S
+        lines.append(f"  node {request.node} waits for {description} (since {since_s:.6f} s)")
+    if len(requests) > _MAX_LISTED_NODES:
+        lines.append(f"  and {len(requests) - _MAX_LISTED_NODES} more")
+    oldest = min(requests, key=lambda request: request.at_ns)
+    arrived_senders = {sender for sender, _ in nodes[oldest.node].arrived}
+    return Deadlock("\n".join(lines), oldest.node, sorted(arrived_senders))
 
 
-_CHANGE, _GRANT, _ENQUEUE, _LATE_GRANT, _TIMEOUT = 0, 1, 2, 4, 5
+# The phases of simultaneous events. The module docstring explains them.
+_CHANGE = 0
+_GRANT = 1
+_ENQUEUE = 2
+_LATE_GRANT = 4
+_TIMEOUT = 5
 # The details of events. Checkpoints store these values.
-CHANGE_NETWORK, GIVE_UP = True, None
+CHANGE_NETWORK = True
+GIVE_UP = None
 DROP_QUEUE = None
-ALWAYS, IF_READY = True, False
+ALWAYS = True
+IF_READY = False
 _NEVER = (INFINITE_NS, 0)
 # Cache the enum members as plain integers, because looking them up would dominate this hot path.
-_LATEST, _REQUEST, _REPLY, _PING = map(int, (Role.LATEST, Role.REQUEST, Role.REPLY, Role.PING))
-_ANSWERED_ROLES, _REPLACEABLE_ROLES = (_REQUEST, _PING), (_LATEST, _PING)
+_LATEST = int(Role.LATEST)
+_REQUEST = int(Role.REQUEST)
+_REPLY = int(Role.REPLY)
+_PING = int(Role.PING)
+_ANSWERED_ROLES = (_REQUEST, _PING)
+_REPLACEABLE_ROLES = (_LATEST, _PING)
 
 _Event: TypeAlias = tuple[Any, ...]
 """An entry of the event queue: (time, phase, node, serial, detail). The last two depend on the phase.
@@ -226,8 +237,11 @@ class Timekeeper(Stateful):
     @property
     def next_ns(self) -> int:
         """The time of the next scheduled event, or ``INFINITE_NS`` if there is none."""
-        planned_ns: int = self._event_queue[0][0] if self._event_queue else INFINITE_NS
-        return min(planned_ns, self._links.next_event()[0])
+        own_event_ns = INFINITE_NS
+        if self._event_queue:
+            own_event_ns = self._event_queue[0][0]
+        network_event_ns, _ = self._links.next_event()
+        return min(own_event_ns, network_event_ns)
 
     def wait_ms(self) -> int | None:
         """Return how many milliseconds the caller should wait for the nodes before calling ``advance`` again.
@@ -254,28 +268,35 @@ class Timekeeper(Stateful):
     def is_before_limit(self) -> bool:
         """Whether all nodes wait for a grant, and none has acted in a way that a later time limit changes."""
         for node in self._nodes:
-            if (request := node.advance_request) is None:
+            request = node.advance_request
+            if request is None:
                 return False
             can_wait_longer = request.waits_for_round or request.until_ns >= self._limit_ns
-            if (request.at_ns if can_wait_longer else request.wake_ns) >= self._limit_ns:
+            committed_until_ns = request.at_ns if can_wait_longer else request.wake_ns
+            if committed_until_ns >= self._limit_ns:
                 return False
         return True
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load a saved ``state``. If the time limit is now later, the nodes wait until the new limit."""
         super().restore({"_answer_forms": {}, **state})
-        timeouts: dict[_Event, int] = {}
+        moved_timeouts: dict[_Event, _Event] = {}
         for node_id, node in enumerate(self._nodes):
-            if (request := node.advance_request) is None:
+            request = node.advance_request
+            if request is None:
                 continue
-            until_ns = INFINITE_NS if request.waits_for_round else request.until_ns
-            wake_ns = max(request.wake_ns, min(until_ns, self._limit_ns))
+            deadline_ns = self._limit_ns
+            if not request.waits_for_round:
+                deadline_ns = min(request.until_ns, self._limit_ns)
+            wake_ns = max(request.wake_ns, deadline_ns)
             node.advance_request = request._replace(wake_ns=wake_ns)
             if node.waiting:
-                timeouts[request.wake_ns, _GRANT, node_id, node.version, ALWAYS] = wake_ns
+                old_timeout = (request.wake_ns, _GRANT, node_id, node.version, ALWAYS)
+                moved_timeouts[old_timeout] = (wake_ns, _GRANT, node_id, node.version, ALWAYS)
         for index, event in enumerate(self._event_queue):
-            if event[1] == _GRANT and event in timeouts:
-                self._event_queue[index] = (timeouts[event], *event[1:])
+            _, phase, _, _, _ = event
+            if phase == _GRANT and event in moved_timeouts:  # Other events may not be hashable.
+                self._event_queue[index] = moved_timeouts[event]
         heapify(self._event_queue)
 
     def request_advance(self, advance_request: AdvanceRequest) -> None:
@@ -334,21 +355,27 @@ class Timekeeper(Stateful):
         still use bandwidth, but are dropped on arrival. Nodes that wait for messages are woken
         ``patience_ns`` later, so that they can continue without the failed node.
         """
-        node, now_ns = self._nodes[node_id], self.now_ns
+        node = self._nodes[node_id]
+        now_ns = self.now_ns
         if node.lost:
             return now_ns
-        self.staying -= not node.left
+        if not node.left:
+            self.staying -= 1
         node.lost = True
         node.mark_left()
         node.served = []
-        self._event_queue[:] = [
-            event for event in self._event_queue if event[2] != node_id or event[1] == _CHANGE
-        ]
+        kept_events = []
+        for event in self._event_queue:
+            _, phase, event_node_id, _, _ = event
+            if event_node_id != node_id or phase == _CHANGE:
+                kept_events.append(event)
+        self._event_queue[:] = kept_events
         heapify(self._event_queue)
         self._set_lower_bound(node_id, node, INFINITE_NS)
         until_ns = now_ns + self._patience_ns
-        living = [other for other, each in enumerate(self._nodes) if not each.lost]
-        self._messages += [NodeFailed(other, node_id, until_ns) for other in living]
+        for other_id, other in enumerate(self._nodes):
+            if not other.lost:
+                self._messages.append(NodeFailed(other_id, node_id, until_ns))
         if not self.over:
             self._end_ns = max(self._end_ns, now_ns)
             self._links.lose_node(now_ns, node_id)
@@ -374,51 +401,61 @@ class Timekeeper(Stateful):
         """
         if self.over:
             return self._take_messages()
-        event_queue, next_event, step = self._event_queue, self._links.next_event, self._links.step
+        links = self._links
+        event_queue = self._event_queue
         until_ns = self.wall_clock_ns()
         horizon = self._safe_horizon(until_ns)
         while True:
-            event: _Event = next_event()
-            is_own_event = bool(event_queue) and event_queue[0] < event
-            if is_own_event:
-                event = event_queue[0]
-            if event >= horizon:
-                break
-            self._now_ns = event[0]
-            if is_own_event:
-                self._process_event(*heappop(event_queue))
+            # The network's events, the timekeeper's own events and the horizon all start with (time, phase).
+            network_event = links.next_event()
+            if event_queue and event_queue[0] < network_event and event_queue[0] < horizon:
+                at_ns, phase, node_id, serial, detail = heappop(event_queue)
+                self._now_ns = at_ns
+                self._process_event(at_ns, phase, node_id, serial, detail)
                 horizon = self._safe_horizon(until_ns)
-            else:
-                arrivals = step(event, min(horizon[0], event_queue[0][0]) if event_queue else horizon[0])
-                self._now_ns = self._links.now_ns
+            elif network_event < horizon:
+                _, phase = network_event
+                undisturbed_until_ns, _ = horizon
+                if event_queue:
+                    next_own_event_ns = event_queue[0][0]
+                    undisturbed_until_ns = min(undisturbed_until_ns, next_own_event_ns)
+                arrivals = links.step(network_event, undisturbed_until_ns)
+                self._now_ns = links.now_ns
                 for arrival in arrivals:
-                    self._handle_arrival(arrival, event[1])
+                    self._handle_arrival(arrival, phase)
+            else:
+                break
         if not self.staying:
             self.over = True
-            self._links.close(self._end_ns)
+            links.close(self._end_ns)
             self._stop_nodes()
         elif horizon is _NEVER:
-            self._wake_listeners(max(self._now_ns, self._end_ns, until_ns or 0))
-        # In wall-clock time, notify senders at once, so that answers and payloads are not late.
+            self._wake_listeners(until_ns)
         elif until_ns is not None:
+            # In wall-clock time, notify senders at once, so that answers and payloads are not late.
             self._now_ns = until_ns
-            self._needed.update(self._links.started)
+            self._needed.update(links.started)
             self._needed.update(node_id for node_id, node in enumerate(self._nodes) if node.served)
         return self._take_messages()
 
-    def _wake_listeners(self, at_ns: int) -> None:
+    def _wake_listeners(self, wall_clock_ns: int | None) -> None:
         """Wake the nodes that wait for any message, although none can arrive because senders have finished.
 
         Raises:
             Deadlock: No node has finished its rounds, or no node waits for just any message.
         """
-        requests = {i: node.advance_request for i, node in enumerate(self._nodes) if node.advance_request}
-        listeners = [i for i, request in requests.items() if request.tag == ANY_TAG]
-        is_merging = any(request.tag > BUSY for request in requests.values())
-        if not listeners or not (is_merging or any(node.left and not node.lost for node in self._nodes)):
+        requests = [node.advance_request for node in self._nodes if node.advance_request is not None]
+        listening = [request for request in requests if request.tag == ANY_TAG]
+        any_is_merging = any(request.tag > BUSY for request in requests)
+        any_has_left = any(node.left and not node.lost for node in self._nodes)
+        any_has_finished = any_is_merging or any_has_left
+        if not listening or not any_has_finished:
             raise make_deadlock_error(self._nodes)
-        for node_id in listeners:
-            self._grant(node_id, self._nodes[node_id], requests[node_id], at_ns, in_vain=True)
+        at_ns = max(self._now_ns, self._end_ns)
+        if wall_clock_ns is not None:
+            at_ns = max(at_ns, wall_clock_ns)
+        for request in listening:
+            self._grant(request.node, self._nodes[request.node], request, at_ns, in_vain=True)
 
     def _safe_horizon(self, until_ns: int | None) -> tuple[int, int]:
         """Return how far the emulation can advance without the risk that a node still adds an earlier event.
@@ -432,14 +469,20 @@ class Timekeeper(Stateful):
         """
         if not self.staying:
             return self._end_ns + 1, 0
-        lower_bounds, nodes = self._lower_bounds, self._nodes
-        while lower_bounds and nodes[lower_bounds[0][1]].promise_ns != lower_bounds[0][0]:
-            heappop(lower_bounds)
-        if until_ns is not None and (lower_bounds or self.next_ns < INFINITE_NS):
+        lower_bounds = self._lower_bounds
+        while lower_bounds:
+            bound_ns, node_id = lower_bounds[0]
+            if bound_ns != self._nodes[node_id].promise_ns:  # The entry is obsolete.
+                heappop(lower_bounds)
+            elif until_ns is None:
+                # The node can still enqueue exactly at its bound, so only the earlier phases are safe then.
+                return bound_ns, _ENQUEUE
+            else:
+                return until_ns + 1, 0
+        # All nodes wait for messages.
+        if until_ns is not None and self.next_ns < INFINITE_NS:
             return until_ns + 1, 0
-        # A node can still enqueue exactly at its lower bound, so only the earlier phases of that time are
-        # safe.
-        return (lower_bounds[0][0], _ENQUEUE) if lower_bounds else _NEVER
+        return _NEVER
 
     def _process_event(self, at_ns: int, phase: int, node_id: int, serial: int, detail: Any) -> None:
         """Process one scheduled event: enqueue a node's messages, change the network, or wake a node.
@@ -514,7 +557,9 @@ class Timekeeper(Stateful):
         is_read = role != _REQUEST and not node.left
         key = (sender, fragment)
         replaces = role in _REPLACEABLE_ROLES and key in node.receive_buffer
-        delays = None if tracker is None else tracker.arrive(at_ns, sender, item, is_read, replaces)
+        delays = None
+        if tracker is not None:
+            delays = tracker.arrive(at_ns, sender, item, is_read, replaces)
         if role in _ANSWERED_ROLES:
             self._enqueue_answer(at_ns, sender, item, delays)
         if not is_read:
@@ -534,16 +579,16 @@ class Timekeeper(Stateful):
             counts[ANY_TAG] = counts.get(ANY_TAG, 0) + 1
             if self.announces_first:
                 self._round_arrivals[node_id].append((len(node.arrived) - 1, tag, fragment))
-        if node.waiting:
-            advance_request = node.advance_request
-            assert advance_request is not None
-            if counts.get(advance_request.tag, 0) >= advance_request.needed:
-                # The lower bound can stay infinite until the grant, because the grant comes before any later
-                # time.
-                node.waiting = False
-                node.version += 1
-                wake_phase = _LATE_GRANT if phase else _GRANT
-                heappush(self._event_queue, (at_ns, wake_phase, node_id, node.version, ALWAYS))
+        if not node.waiting:
+            return
+        advance_request = node.advance_request
+        assert advance_request is not None
+        if counts.get(advance_request.tag, 0) >= advance_request.needed:
+            # The lower bound can stay infinite until the grant, because the grant precedes any later time.
+            node.waiting = False
+            node.version += 1
+            wake_phase = _GRANT if phase == ARRIVAL_PHASE else _LATE_GRANT
+            heappush(self._event_queue, (at_ns, wake_phase, node_id, node.version, ALWAYS))
 
     def _enqueue_answer(self, at_ns: int, requester: int, item: MessageInfo, delays: Delays | None) -> None:
         """Start the emulated transfer of a node's answer to the message ``item`` from the node ``requester``.
@@ -557,14 +602,14 @@ class Timekeeper(Stateful):
         server.replies += 1
         reply = -server.replies
         if item.role == _REQUEST:
-            server.served.append(Served(requester, item.sequence, reply, False, delays))
+            server.served.append(Served(requester, item.sequence, reply, ping=False, delays=delays))
             answer = MessageInfo(requester, item.nbytes, reply, item.tag, item.fragment, _REPLY)
             self._links.put(at_ns, item.destination, [answer], queue="backlog")
             return
         form = self._answer_forms.get(item.destination, LIKE_PING)
         if form == LIKE_PING:
             form = AnswerForm(item.nbytes, item.fragment)
-        server.served.append(Served(requester, item.sequence, reply, True, form=form, arrived_ns=at_ns))
+        server.served.append(Served(requester, item.sequence, reply, ping=True, form=form, arrived_ns=at_ns))
         answer = MessageInfo(requester, form.nbytes, reply, item.tag, form.slot, _LATEST)
         queue: QueueRule = "backlog" if server.queue == "backlog" else "newest"
         self._links.put(at_ns, item.destination, [answer], queue=queue)
@@ -591,20 +636,27 @@ class Timekeeper(Stateful):
         node.advance_request = None
         node.aware = self._given_up
         interrupted = not complete and at_ns < advance_request.wake_ns
-        self._set_lower_bound(
-            node_id,
-            node,
-            at_ns if interrupted else self._bound_after_grant(at_ns, advance_request.lookahead_ns),
-        )
-        arrived, node.arrived = node.arrived, []
+        bound_ns = at_ns
+        if not interrupted:
+            bound_ns = self._bound_after_grant(at_ns, advance_request.lookahead_ns)
+        self._set_lower_bound(node_id, node, bound_ns)
+        arrived = node.arrived
+        node.arrived = []
         if advance_request.tag != COMPUTING:
             node.receive_buffer.clear()
         served, started = self._take_updates(node_id)
-        totals = self._links.totals(node_id)
-        measured = None if self._links.meter is None else self._links.meter.take(node_id, at_ns)
-        delays = None if self._links.tracker is None else self._links.tracker.take(node_id)
-        dropped = tuple(self._links.abandoned.pop(node_id, ()))
-        early = self._take_early(node_id, advance_request.tag) if self.announces_first else ()
+        links = self._links
+        totals = links.totals(node_id)
+        measured = None
+        if links.meter is not None:
+            measured = links.meter.take(node_id, at_ns)
+        delays = None
+        if links.tracker is not None:
+            delays = links.tracker.take(node_id)
+        dropped = tuple(links.abandoned.pop(node_id, ()))
+        early: tuple[tuple[int, int, int], ...] = ()
+        if self.announces_first:
+            early = self._take_early(node_id, advance_request.tag)
         grant = AdvanceGrant(
             node_id,
             at_ns,
@@ -620,10 +672,11 @@ class Timekeeper(Stateful):
             early,
         )
         self._messages.append(grant)
-        self._needed.update([request.requester for request in served])
-        self._needed.update(
-            [sender for sender, sequence in arrived if sequence < 0 or not self.stages_all[sender]]
-        )
+        for request in served:
+            self._needed.add(request.requester)
+        # Answers have negative sequence numbers, and are never staged.
+        must_push = [sender for sender, sequence in arrived if sequence < 0 or not self.stages_all[sender]]
+        self._needed.update(must_push)
 
     def _take_early(self, node_id: int, awaited_tag: int) -> tuple[tuple[int, int, int], ...]:
         """Return ``AdvanceGrant.early``: the arrived messages of rounds that the node has not asked for."""
@@ -636,7 +689,8 @@ class Timekeeper(Stateful):
         The node has announced that it will send nothing for ``lookahead_ns``, normally because it trains for
         that long. The job's time limit ends the training, so the node can act again from then on.
         """
-        return max(at_ns, min(at_ns + lookahead_ns, self._limit_ns))
+        lookahead_end_ns = min(at_ns + lookahead_ns, self._limit_ns)
+        return max(at_ns, lookahead_end_ns)
 
     def _set_lower_bound(self, node_id: int, node: LogicalProcess, bound_ns: int) -> None:
         """Record that the node will enqueue no new message before the time ``bound_ns``.
@@ -658,15 +712,20 @@ class Timekeeper(Stateful):
         request from node B only after node B has sent the payload of that request.
         """
         while self._needed:
-            needed, self._needed = self._needed, set()
-            for node_id in sorted(needed):
-                if self._nodes[node_id].served or node_id in self._links.started:
-                    served, started = self._take_updates(node_id)
-                    if served or started:
-                        dropped = tuple(self._links.abandoned.pop(node_id, ()))
-                        self._messages.append(TransferUpdate(node_id, served, started, dropped))
-                        self._needed.update([request.requester for request in served])
-        messages, self._messages = self._messages, []
+            needed = sorted(self._needed)
+            self._needed = set()
+            for node_id in needed:
+                if not self._nodes[node_id].served and node_id not in self._links.started:
+                    continue
+                served, started = self._take_updates(node_id)
+                if not served and not started:
+                    continue
+                dropped = tuple(self._links.abandoned.pop(node_id, ()))
+                self._messages.append(TransferUpdate(node_id, served, started, dropped))
+                for request in served:
+                    self._needed.add(request.requester)
+        messages = self._messages
+        self._messages = []
         return messages
 
     def _stop_nodes(self) -> None:
@@ -677,13 +736,15 @@ class Timekeeper(Stateful):
         nodes need not send their remaining payloads.
         """
         updates = [self._take_updates(node_id) for node_id in range(len(self._nodes))]
-        requesters = {request.requester for served, _ in updates for request in served}
+        requesters: set[int] = set()
+        for served, _ in updates:
+            requesters.update(request.requester for request in served)
         for node_id, (served, started) in enumerate(updates):
-            if not self._nodes[node_id].lost:
-                pushed = started if node_id in requesters else []
-                self._messages.append(
-                    Stop(node_id, self._end_ns, served, pushed, self._links.totals(node_id))
-                )
+            if self._nodes[node_id].lost:
+                continue
+            to_push = started if node_id in requesters else []
+            totals = self._links.totals(node_id)
+            self._messages.append(Stop(node_id, self._end_ns, served, to_push, totals))
         self._needed.clear()
 
     def _take_updates(self, node_id: int) -> tuple[list[Served], list[int]]:
@@ -694,11 +755,12 @@ class Timekeeper(Stateful):
                 holds the sequence numbers of the node's messages whose payloads it must now send.
         """
         node = self._nodes[node_id]
-        # Replace even an empty list: inline, the node receives this very object.
-        served, node.served = node.served, []
+        served = node.served
+        node.served = []  # Replace even an empty list: inline, the node receives this very object.
         started = self._links.started.pop(node_id, None)
         if not started:
             return served, []
-        # An eager node has already pushed its own messages. Only its answers, with negative numbers, are
-        # left.
-        return served, [sequence for sequence in started if sequence < 0] if node.eager else started
+        if node.eager:
+            # The node has already pushed its own messages. Only its answers, with negative numbers, are left.
+            started = [sequence for sequence in started if sequence < 0]
+        return served, started

@@ -86,19 +86,26 @@ def add(
 def run(tables: Tables, until_ns: int) -> tuple[int, int, int, int, bool]:
     """Process the first event and those before ``until_ns``, up to one that ends or delivers a message.
 
+    The result is a plain tuple, because numba takes several times as long to return a named tuple.
+
     Returns:
-        The times of the last and of the next event, the ticket of a message whose last byte has left, the
-            number of delivered messages, and whether a table is full.
+        now_ns: the time of the last processed event.
+        next_ns: the time of the next event.
+        ended_ticket: the ticket of the message whose last byte has left, or ``NONE``.
+        delivered_count: the number of delivered messages. ``tables.delivered`` has their tickets.
+        must_grow: whether a table is full, so that the caller must enlarge it.
     """
     counters = tables.counters[0]
     counters.delivered = 0
     while True:
-        now_ns, burst = tables.events[0].at_ns, tables.events[0].burst
+        now_ns = tables.events[0].at_ns
+        burst = tables.events[0].burst
         remove_first_event(tables)
-        kind, row = tables.bursts[burst].kind, int(tables.bursts[burst].connection)
-        ended = NONE
+        kind = tables.bursts[burst].kind
+        row = int(tables.bursts[burst].connection)
+        ended_ticket = NONE
         if kind == LEFT:
-            ended = tables.bursts[burst].ends
+            ended_ticket = tables.bursts[burst].ends
             _leave(tables, now_ns, row, burst)
         elif kind == RECEIVED:
             _receive(tables, now_ns, row, burst)
@@ -109,8 +116,10 @@ def run(tables: Tables, until_ns: int) -> tuple[int, int, int, int, bool]:
             if now_ns == tables.connections[row].timer_ns:
                 _expire_timer(tables, now_ns, row)
         next_ns = find_next_ns(tables)
-        if ended != NONE or counters.delivered or next_ns >= until_ns or is_full(tables):
-            return now_ns, next_ns, ended, counters.delivered, is_full(tables)
+        delivered_count = counters.delivered
+        must_grow = is_full(tables)
+        if ended_ticket != NONE or delivered_count > 0 or next_ns >= until_ns or must_grow:
+            return now_ns, next_ns, ended_ticket, delivered_count, must_grow
 
 
 def abort(tables: Tables, sender: int, receiver: int, ticket: int) -> None:

@@ -113,13 +113,16 @@ class PacketFlows(Stateful):
             The time of the last event, the transfer whose last byte has left, and the transfers whose last
                 missing byte has passed the receiver's downlink.
         """
-        now_ns, self._next_ns, ended, count, is_full = self._loop.run(self._tables, until_ns)
-        sent = self._unreceived.get(ended)
+        now_ns, next_ns, ended_ticket, delivered_count, must_grow = self._loop.run(self._tables, until_ns)
+        self._next_ns = next_ns
+        sent = self._unreceived.get(ended_ticket)
         received = []
-        for position in range(count):
-            if (flow := self._unreceived.pop(self._tables.delivered.item(position), None)) is not None:
+        for position in range(delivered_count):
+            ticket = self._tables.delivered.item(position)
+            flow = self._unreceived.pop(ticket, None)
+            if flow is not None:  # Otherwise, the transfer was aborted.
                 received.append(flow)
-        if is_full:
+        if must_grow:
             self._grow()
         return now_ns, sent, received
 

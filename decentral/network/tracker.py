@@ -10,9 +10,20 @@ from decentral.messages import Delays, Fate, MessageInfo
 from decentral.state import Stateful
 
 _FIELDS = (
-    *("sender", "receiver", "bytes", "sequence", "tag", "slot", "role"),
-    *("fate", "enqueued_ns", "started_ns", "arrived_ns", "replaces"),
+    "sender",
+    "receiver",
+    "bytes",
+    "sequence",
+    "tag",
+    "slot",
+    "role",
+    "fate",
+    "enqueued_ns",
+    "started_ns",
+    "arrived_ns",
+    "replaces",
 )
+"""The log's name for each value of a row. Checkpoints store the rows as plain tuples in this order."""
 _BLOCK_MESSAGES = 1000
 """The number of messages in one line of the log."""
 
@@ -104,14 +115,33 @@ class LoggingTracker(MessageTracker):
         *,
         replaces: bool = False,
     ) -> None:
-        enqueued_ns = self._enqueued_ns[sender][item.sequence]
-        started_ns = self._started_ns[sender].get(item.sequence)
-        self._rows.append((sender, *item, fate, enqueued_ns, started_ns, arrived_ns, int(replaces)))
+        """Add a row with the values of ``_FIELDS``, and write the rows once they fill a block."""
+        receiver, nbytes, sequence, tag, slot, role = item
+        enqueued_ns = self._enqueued_ns[sender][sequence]
+        started_ns = self._started_ns[sender].get(sequence)
+        row = (
+            sender,
+            receiver,
+            nbytes,
+            sequence,
+            tag,
+            slot,
+            role,
+            fate,
+            enqueued_ns,
+            started_ns,
+            arrived_ns,
+            int(replaces),
+        )
+        self._rows.append(row)
         if len(self._rows) == _BLOCK_MESSAGES:
             self._flush()
 
     def _flush(self) -> None:
-        if self._rows:
-            columns: Iterable[Value] = map(list, zip(*self._rows, strict=True))
-            self._recorder.write("messages", **dict(zip(_FIELDS, columns, strict=True)))
-            self._rows = []
+        """Write the rows as one line of the log, which has a list for each field."""
+        if not self._rows:
+            return
+        columns = zip(*self._rows, strict=True)
+        fields: dict[str, Value] = {name: list(column) for name, column in zip(_FIELDS, columns, strict=True)}
+        self._recorder.write("messages", **fields)
+        self._rows = []
