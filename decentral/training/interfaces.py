@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from itertools import takewhile
+from itertools import chain, takewhile
 from math import prod
 from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
@@ -133,8 +133,9 @@ class Sgd:
         """Whether this is plain SGD, fully described by ``lr``, ``momentum`` and ``weight_decay``."""
         if self.precision == "bfloat16":
             return False
-        others = self.optimizer, self.schedule, self.clip_norm
-        return others == (None, None, None) and (self.optimizer_state == "keep" or not self.momentum)
+        if self.optimizer is not None or self.schedule is not None or self.clip_norm is not None:
+            return False
+        return self.optimizer_state == "keep" or not self.momentum
 
 
 @runtime_checkable
@@ -331,10 +332,11 @@ class PartlyExchanged:
     exchange: str | tuple[str, ...] = "*"
 
     def __post_init__(self) -> None:
-        names = [name for name, _ in (*self.parameters(), *self.statistics())]
+        names = [name for name, _ in chain(self.parameters(), self.statistics())]
         for pattern in self._patterns:
-            if not any(fnmatchcase(name, pattern.removeprefix("!")) for name in names):
-                advice = suggest_choice(pattern.removeprefix("!"), names)
+            name_pattern = pattern.removeprefix("!")
+            if not any(fnmatchcase(name, name_pattern) for name in names):
+                advice = suggest_choice(name_pattern, names)
                 raise ConfigError(
                     format_problem("exchange", pattern, "the model has no tensor with this name", advice)
                 )
@@ -361,23 +363,28 @@ class PartlyExchanged:
 
     def shapes(self) -> Shapes:
         """Return the name and shape of every tensor that nodes exchange."""
-        return tuple(each for each in (*self.statistics(), *self.parameters()) if self._is_exchanged(each[0]))
+        tensors = chain(self.statistics(), self.parameters())
+        return tuple((name, shape) for name, shape in tensors if self._is_exchanged(name))
 
     def personal(self) -> Shapes:
         """Return the name and shape of every tensor that stays local to each node."""
-        return tuple(
-            each for each in (*self.parameters(), *self.statistics()) if not self._is_exchanged(each[0])
-        )
+        tensors = chain(self.parameters(), self.statistics())
+        return tuple((name, shape) for name, shape in tensors if not self._is_exchanged(name))
 
     @property
     def _patterns(self) -> tuple[str, ...]:
-        return (self.exchange,) if isinstance(self.exchange, str) else self.exchange
+        if isinstance(self.exchange, str):
+            return (self.exchange,)
+        return self.exchange
 
     def _is_exchanged(self, name: str) -> bool:
-        included = [pattern for pattern in self._patterns if not pattern.startswith("!")] or ["*"]
-        return any(fnmatchcase(name, pattern) for pattern in included) and not any(
-            fnmatchcase(name, pattern[1:]) for pattern in self._patterns if pattern.startswith("!")
-        )
+        excluded = [pattern.removeprefix("!") for pattern in self._patterns if pattern.startswith("!")]
+        if any(fnmatchcase(name, pattern) for pattern in excluded):
+            return False
+        included = [pattern for pattern in self._patterns if not pattern.startswith("!")]
+        if not included:
+            return True
+        return any(fnmatchcase(name, pattern) for pattern in included)
 
 
 class FinalModel(np.ndarray[Any, np.dtype[np.float32]]):
@@ -440,18 +447,24 @@ class Outline(NamedTuple):
 
         The slice is empty unless nodes send their optimizer state along with the model.
         """
-        d = self.parameters
-        return slice(d - size_of(self.shapes[len(self.shapes) - len(self.follows) :]), d)
+        model_tensor_count = len(self.shapes) - len(self.follows)
+        start = size_of(self.shapes[:model_tensor_count])
+        return slice(start, self.parameters)
 
 
 def outline(task: Task) -> Outline:
     """Return a summary of the model of ``task``: its tensor shapes, primary metric and memory needs."""
     personal = task.personal() if hasattr(task, "personal") else ()
-    value_bytes, follows = getattr(task, "value_bytes", FLOAT_BYTES), getattr(task, "follows", ())
+    value_bytes = getattr(task, "value_bytes", FLOAT_BYTES)
+    follows = getattr(task, "follows", ())
     shared_bytes = getattr(task, "shared_bytes", 0)
     shapes = task.shapes()
-    model_task = task.task if follows and hasattr(task, "task") else task  # without the optimizer state
-    untrained = model_task.statistics() if isinstance(model_task, PartlyExchanged) else ()
+    model_task = task
+    if follows and hasattr(task, "task"):  # The task adds the optimizer state to an inner task.
+        model_task = task.task
+    untrained: Shapes = ()
+    if isinstance(model_task, PartlyExchanged):
+        untrained = model_task.statistics()
     statistics = tuple(takewhile(lambda entry: entry in untrained, shapes))
     return Outline(task.metric, shapes, personal, value_bytes, follows, shared_bytes, statistics)
 
@@ -462,7 +475,11 @@ def batch_sizes(sample_count: int, batch: int, *, drop_last: bool = False) -> li
     With ``drop_last``, a smaller last batch is left out unless it is the only batch.
     """
     full_batches, remainder = divmod(sample_count, batch)
-    return [batch] * full_batches + [remainder] * (remainder > 0 and not (drop_last and full_batches))
+    sizes = [batch] * full_batches
+    drops_remainder = drop_last and full_batches > 0
+    if remainder > 0 and not drops_remainder:
+        sizes.append(remainder)
+    return sizes
 
 
 def size_of(shapes: Shapes) -> int:
