@@ -6,9 +6,10 @@ from operator import mul, truediv
 from typing import TYPE_CHECKING
 
 from decentral.compiler.elementwise import identity, maximum
+from decentral.compiler.label_checks import check_labels
 from decentral.compiler.loops import Value
 from decentral.compiler.math_functions import exponential, logarithm
-from decentral.compiler.range_checks import Kind, check_labels
+from decentral.compiler.range_checks import Kind
 from decentral.compiler.tensors import Kernel, Size, Tensor, UnsupportedError
 
 if TYPE_CHECKING:

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 from decentral.compiler.activations import clamp
 from decentral.compiler.cross_entropy import MEAN, SUM
 from decentral.compiler.elementwise import identity
+from decentral.compiler.label_checks import check_labels
 from decentral.compiler.loops import Value
 from decentral.compiler.math_functions import exponential, logarithm, logarithm_of_one_plus
-from decentral.compiler.range_checks import Kind, check_labels
+from decentral.compiler.range_checks import Kind
 from decentral.compiler.tensors import Tensor, numel
 
 if TYPE_CHECKING:

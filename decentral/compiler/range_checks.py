@@ -8,14 +8,10 @@ from __future__ import annotations
 
 import struct
 from enum import IntEnum
-from typing import TYPE_CHECKING
 
 from decentral.compiler.loops import Value
-from decentral.compiler.tensors import Axis, Kernel, Size, Tensor, coalesce_axes
+from decentral.compiler.tensors import Kernel, Size
 from decentral.errors import OutOfRange
-
-if TYPE_CHECKING:
-    from decentral.compiler.program import Program
 
 RECORD_BYTES = 24
 """The size of the record. Its three fields are the ``Kind``, the limit and the value."""
@@ -46,22 +42,6 @@ def emit_check(kernel: Kernel, value: Value, kind: Kind, limit: Size) -> None:
         for offset, field in enumerate((kind, end, bits)):
             kernel.write(field, record, offset)
         kernel.builder.ret_void()
-
-
-def check_labels(
-    program: Program, labels: Tensor, kind: Kind, limit: Size, ignored: int | None = None
-) -> None:
-    """Add code to ``program`` that checks all ``labels`` except those that equal ``ignored``."""
-    axes = coalesce_axes(labels.shape, [labels.strides, (0,) * len(labels.shape)])
-    program.call_checked(_check_kernel, [labels], tuple(axes), kind, limit, ignored)
-
-
-def _check_kernel(
-    kernel: Kernel, axes: tuple[Axis, ...], kind: Kind, limit: Size, ignored: int | None
-) -> None:
-    for offset, _ in kernel.loop_nest(axes):
-        label = kernel.read(0, offset)
-        emit_check(kernel, label if ignored is None else label.equals(ignored).select(0, label), kind, limit)
 
 
 def read_error(record: bytes) -> OutOfRange:

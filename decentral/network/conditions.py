@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
@@ -13,8 +13,23 @@ from decentral.network.link_blocks import Block, Mask, list_blocks
 from decentral.network.shaped_network import ShapedNetwork
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from decentral.network.contacts import Contacts, RadioBandwidths
     from decentral.network.model import NetworkModel
-    from decentral.network.timeline import Timeline
+    from decentral.network.periods import ResolvedPeriod, Stage
+
+
+class NetworkChanges(Protocol):
+    """The attributes of a ``Timeline`` that determine the state of its network."""
+
+    network: NetworkModel
+    stages: Sequence[Stage]
+    stages_ns: list[int]
+    shaping: list[ResolvedPeriod]
+    cutting: list[ResolvedPeriod]
+    contacts: Contacts | None
+    radio: RadioBandwidths | None
 
 
 class Conditions:
@@ -31,7 +46,7 @@ class Conditions:
         changed_nodes: a set that has at least one end of each link that the last move has changed.
     """
 
-    def __init__(self, timeline: Timeline) -> None:
+    def __init__(self, timeline: NetworkChanges) -> None:
         n = self._n = timeline.network.n
         self._timeline = timeline
         self._intervals = ActiveIntervals([each.span_ns for each in timeline.cutting])

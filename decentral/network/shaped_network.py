@@ -17,7 +17,7 @@ from decentral.network.link_blocks import Block, Mask, list_blocks
 from decentral.network.model import BPS_PER_MBPS, NS_PER_MS, NetworkModel
 
 if TYPE_CHECKING:
-    from decentral.network.timeline import ResolvedPeriod
+    from decentral.network.periods import ResolvedPeriod
 
 
 class _Values:

@@ -18,7 +18,8 @@ from numpy.typing import NDArray
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import format_problem, format_ranges
 from decentral.network.model import NetworkModel
-from decentral.network.timeline import NodeSelector, Period, TraceGaps, format_key_location
+from decentral.network.periods import NodeSelector, Period, format_key_location
+from decentral.network.timeline import TraceGaps
 
 _Located: TypeAlias = tuple[str, Period]
 """A period with its location, such as ``timeline[0], line 3``."""

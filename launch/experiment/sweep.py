@@ -137,7 +137,7 @@ def _check_size(draft: Draft, grids: Sequence[list[list[dict[str, Any]]]]) -> No
     check_job_count("sweep", draft.sweep, arm_count, seed_count)
 
 
-def _list_keys_in_name(own_sweep: Mapping[str, Any], united_sweep: Mapping[str, Any]) -> set[str]:
+def _list_keys_in_name(own_sweep: dict[str, Any], united_sweep: Mapping[str, Any]) -> set[str]:
     """Return the keys whose values appear in the names of one arm's variants.
 
     These are the keys that the arm varies, and the keys of the experiment's scenarios, such as its networks.

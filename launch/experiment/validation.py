@@ -80,7 +80,7 @@ def format_validation_error(
         faults_by_key.setdefault(fault.key, []).append(fault)
     faults = [_merge_faults(each) for each in faults_by_key.values()]
     suggested_keys = {fault.advice.name for fault in faults if isinstance(fault.advice, Suggestion)}
-    messages = []
+    messages: list[str] = []
     for fault in faults:
         is_misspelled_elsewhere = fault.value is None and fault.key in suggested_keys
         if not is_misspelled_elsewhere:

@@ -17,8 +17,9 @@ from decentral.launch.experiment.algorithm_traits import AlgorithmTraits, read_c
 from decentral.launch.experiment.job_spec import JobSpec
 from decentral.launch.experiment.schema import Arm, FragmentSettings
 from decentral.network.model import NetworkModel
+from decentral.network.periods import format_key_location
 from decentral.network.server_link import ServerLink
-from decentral.network.timeline import Timeline, format_key_location
+from decentral.network.timeline import Timeline
 from decentral.nodes.fedavg import FedAvg
 from decentral.training.interfaces import Outline, Task, outline
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from decentral.membership import find_memberships
-from decentral.network.timeline import Period, Timeline
+from decentral.network.periods import Period
+from decentral.network.timeline import Timeline
 from tests.support.scripted_nodes import network
 
 LIMIT_S = 10

@@ -18,7 +18,7 @@ from decentral.data.safe_pickle import read_pickle
 from decentral.errors import ConfigError
 from decentral.installed import docs_page_path
 from decentral.network.model import MAX_MBPS, MIN_MBPS
-from decentral.network.timeline import MAX_PERIODS, Period
+from decentral.network.periods import MAX_PERIODS, Period
 from decentral.seeding import Seeds
 
 DeviceTraces: TypeAlias = Mapping[Any, Any]

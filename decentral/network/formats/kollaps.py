@@ -15,8 +15,8 @@ from decentral.errors import ConfigError, format_toml_value, prefix_config_error
 from decentral.files.decompression import read_input_text
 from decentral.files.text import FileName
 from decentral.network.model import LinkSettings, Milliseconds, NetworkModel, Rate
+from decentral.network.periods import Stage
 from decentral.network.routing import LINK_BANDWIDTH, LINK_LATENCY, LINK_LOSS, compute_routes, parse_quantity
-from decentral.network.timeline import Stage
 from decentral.seeding import Seeds
 
 

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from decentral.errors import ConfigError, format_toml_value
 from decentral.network.formats.period_tables import PeriodTable
-from decentral.network.timeline import Period
+from decentral.network.periods import Period
 
 _PACKET_BITS = 1500 * 8
 _WINDOW_MS = 100

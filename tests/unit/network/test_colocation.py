@@ -18,7 +18,8 @@ from decentral.network import tcp
 from decentral.network.changing_links import ChangingLinks, create_changing_links
 from decentral.network.links import Links
 from decentral.network.model import NetworkModel
-from decentral.network.timeline import Period, Timeline
+from decentral.network.periods import Period
+from decentral.network.timeline import Timeline
 from tests.support.bandwidth_cases import assert_same_within_rounding, random_model, run_random_traffic
 from tests.support.link_traffic import (
     OPERATIONS,

@@ -16,8 +16,9 @@ from decentral.network.changing_links import create_changing_links
 from decentral.network.conditions import Conditions
 from decentral.network.contacts import Contacts, Path, RadioBandwidths
 from decentral.network.packets import PacketFlows
+from decentral.network.periods import Period, Stage
 from decentral.network.server_link import Server
-from decentral.network.timeline import Period, Stage, Timeline
+from decentral.network.timeline import Timeline
 from tests.support.scripted_nodes import make_message_info, network
 
 N = 9

@@ -20,7 +20,8 @@ from decentral.network import contacts as limits
 from decentral.network.changing_links import create_changing_links
 from decentral.network.contacts import Contacts, Path, find_contacts
 from decentral.network.mobility import Waypoint
-from decentral.network.timeline import Period, Timeline
+from decentral.network.periods import Period
+from decentral.network.timeline import Timeline
 from decentral.seeding import Seeds
 from tests.support.asynchronous_arms import star
 from tests.support.harness import arm

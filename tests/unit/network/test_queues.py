@@ -15,7 +15,7 @@ from decentral import INFINITE_NS
 from decentral.errors import ConfigError
 from decentral.network import congestion, packet_loop, packets
 from decentral.network.packet_records import Connection
-from decentral.network.timeline import Period
+from decentral.network.periods import Period
 from tests.support.link_traffic import Put, messages_to, run_puts
 from tests.support.packet_networks import MS, PACKET_PER_MS, PAYLOAD, make_network, play
 from tests.support.scripted_nodes import make_message_info

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from decentral.network.timeline import Period
+from decentral.network.periods import Period
 from tests.support.link_traffic import Put, messages_to
 from tests.support.packet_networks import MS, PAYLOAD, make_network, play
 from tests.support.scripted_nodes import count_message_outcomes

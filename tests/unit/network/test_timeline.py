@@ -16,7 +16,8 @@ from decentral.messages import MessageInfo, QueueRule
 from decentral.network.changing_links import ChangingLinks, create_changing_links
 from decentral.network.links import Arrival
 from decentral.network.model import NetworkModel
-from decentral.network.timeline import ComputeSchedule, Period, Timeline
+from decentral.network.periods import Period
+from decentral.network.timeline import ComputeSchedule, Timeline
 from tests.support.link_traffic import N, network_models
 from tests.support.scripted_nodes import assert_accounted, count_message_outcomes, make_message_info, network
 

@@ -8,8 +8,9 @@ import pytest
 from decentral.errors import ConfigError
 from decentral.network.changing_links import create_changing_links
 from decentral.network.contacts import Contacts
+from decentral.network.periods import Period, Stage
 from decentral.network.server_link import Server
-from decentral.network.timeline import ComputeSchedule, Period, Stage, Timeline
+from decentral.network.timeline import ComputeSchedule, Timeline
 from tests.support.scripted_nodes import BYTE_PER_NS, make_message_info, network
 
 MS = 1_000_000

@@ -16,7 +16,8 @@ from decentral.errors import RunFailed, WireError
 from decentral.fragments import whole_model
 from decentral.messages import MERGE_ROUND, Kind, Message, Role
 from decentral.mixing import average, pair_average
-from decentral.network.timeline import ComputeSchedule, Period
+from decentral.network.periods import Period
+from decentral.network.timeline import ComputeSchedule
 from decentral.node.availability import Availability
 from decentral.node.communicator import Communicator
 from decentral.node.payload_buffers import REQUEST_KINDS

@@ -14,7 +14,8 @@ import pytest
 from decentral import INFINITE_NS, NS_PER_S
 from decentral.errors import RunFailed
 from decentral.mixing import average, pair_average
-from decentral.network.timeline import ComputeSchedule, Period
+from decentral.network.periods import Period
+from decentral.network.timeline import ComputeSchedule
 from decentral.node.availability import Availability
 from decentral.node.node import split_steps
 from decentral.node.queues import Counters

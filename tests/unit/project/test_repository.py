@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+import networkx as nx
 import pytest
 from packaging.requirements import Requirement
 
@@ -87,6 +88,16 @@ def test_imports_are_declared() -> None:
     standard = {*sys.stdlib_module_names, "annotationlib"}  # annotationlib is new in Python 3.14
     third_party = imported - standard - {"decentral"}
     assert {DISTRIBUTION_NAMES.get(name, name).lower().replace("_", "-") for name in third_party} <= declared
+
+
+def test_there_is_no_import_cycle() -> None:
+    """Imports for annotations and inside functions count too. Only the package's lazy names are exempt."""
+    grimp = pytest.importorskip("grimp", reason="it comes with import-linter")
+    imports = grimp.build_graph("decentral", cache_dir=None)
+    modules = imports.modules - {"decentral"}
+    graph = nx.DiGraph({module: imports.find_modules_directly_imported_by(module) for module in modules})
+    assert graph.has_edge("decentral.launch.runs.resume", "decentral.launch.runs.session")
+    assert [sorted(cycle) for cycle in nx.strongly_connected_components(graph) if len(cycle) > 1] == []
 
 
 def test_all_dependencies_are_pinned() -> None:

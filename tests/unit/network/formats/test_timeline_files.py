@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from decentral.errors import ConfigError
 from decentral.launch.plan.compose import compose_job
 from decentral.network.intervals import ActiveIntervals
-from decentral.network.timeline import Period, Timeline
+from decentral.network.periods import Period
+from decentral.network.timeline import Timeline
 from tests.support.asynchronous_arms import star
 from tests.support.harness import arm, run
 

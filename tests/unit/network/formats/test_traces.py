@@ -15,7 +15,8 @@ from decentral.errors import ConfigError
 from decentral.launch.experiment.job_spec import WorldSpec
 from decentral.launch.plan.compose import compose_job
 from decentral.network.formats.kollaps import Kollaps
-from decentral.network.timeline import Stage, Timeline
+from decentral.network.periods import Stage
+from decentral.network.timeline import Timeline
 from decentral.seeding import Seeds
 from tests.support.asynchronous_arms import star
 from tests.support.harness import arm
