@@ -29,6 +29,7 @@ CASES = {
     "scaffold": ("scaffold:Scaffold", {}, "fedavg"),
     "my_algorithm": ("my_algorithm:Push", {}, None),
     "push": ("push:Push", {}, None),
+    "gossip": ("gossip:Push", {}, None),
     "my_muffliato": ({"name": "my_muffliato:Muffliato", "noise_std": 0.003, "gossip_steps": 3}, RING, None),
     "fedprox": ({"name": "fedprox:FedProx", "mu": 1.0}, RING, "dpsgd"),
     "dfedsam": ("dfedsam:DFedSam", RING, "dpsgd"),
