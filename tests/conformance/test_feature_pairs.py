@@ -19,9 +19,17 @@ FEATURES = (
     *("adversaries", "departures", "resume", "own map", "links"),
 )
 PAIRS = list(combinations(FEATURES, 2))
-REPEATED_PAIRS = (("norm", "resume"), ("sampling", "resume"), ("sampling", "own map"))
-"""Their second feature adds nothing: every pair is resumed, and a server always chooses its own map."""
-PAIRS_IN_CI = [pair for pair in PAIRS if {"sampling", "norm"} & {*pair} and pair not in REPEATED_PAIRS]
+PAIRS_IN_CI = [
+    ("uses_torch", "norm"),
+    ("predict_with", "sampling"),
+    ("data.model", "deadline"),
+    ("buffer", "norm"),
+    ("norm", "sampling"),
+    ("fragments", "adversaries"),
+    ("sampling", "departures"),
+    ("own map", "links"),
+]
+"""These pairs have every feature except ``resume``, which adds nothing because every pair is resumed."""
 
 
 def load_arm(features, folder, *, server):

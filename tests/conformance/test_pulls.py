@@ -159,7 +159,8 @@ def test_an_answer_has_the_model_from_before_the_training(answer, applies_update
 
 @pytest.mark.slow
 @pytest.mark.linux
-@pytest.mark.parametrize("engine", [{}, {"compile": False}, {"compile": False, "together": 1}], ids=str)
+@pytest.mark.exhaustive_repeats
+@pytest.mark.parametrize("engine", [{"compile": False, "together": 1}, {"compile": False}, {}], ids=str)
 def test_both_executors_give_the_same_bits(engine, processes, tmp_path):  # noqa: F811
     tables = DIGITS | {"train": DIGITS["train"] | engine}
     prepared = run(make_pull_arm(tables, answer="prepared"), tmp_path / "prepared")

@@ -12,11 +12,13 @@ import os
 
 import decentral as dc
 from tests.support.harness import events
+from tests.support.tiers import mark_exhaustive
 
 
 def list_seeds(in_ci):
-    """Return one seed for each random experiment."""
-    return range(int(os.environ.get("DECENTRAL_EXPERIMENTS", in_ci)))
+    """Return one seed for each random experiment. CI runs ``in_ci`` of them, and the full tier more."""
+    count = int(os.environ.get("DECENTRAL_EXPERIMENTS", 3 * in_ci))
+    return mark_exhaustive(range(count), except_for=range(min(in_ci, count)))
 
 
 def format_value(value):
