@@ -114,8 +114,7 @@ def explain_key(topic: str) -> str:
         if topic == COMPONENT_KEYS[kind]:
             texts.append(f"{topic} is one of {', '.join(built_in_components(kind))}")
     columns = _column_descriptions()
-    if topic in columns:
-        texts.append(f"{topic} (a column of the results and of summary.csv): {columns[topic]}")
+    texts += _explain_column(topic, columns)
     if not texts:
         known = {
             "arm",
@@ -160,6 +159,18 @@ def _paper_symbols(key: KeyDoc) -> list[str]:
     """
     match = re.match(r"(\w|\w+_\w)(?: or (\w))?[,;.:] ", f"{key.meaning} ")
     return [] if match is None else [each for each in match.groups() if each]
+
+
+def _explain_column(name: str, columns: dict[str, str]) -> list[str]:
+    """Return the explanation of the result column ``name``, or nothing if there is no such column."""
+    if name in columns:
+        return [f"{name} (a column of the results and of summary.csv): {columns[name]}"]
+    estimate = f"{name}_mid"  # A table shows this estimate and its interval in one column.
+    if estimate in columns:
+        return [f"{name} (a column of the report's tables): {columns[estimate]}"]
+    if name == "chosen":
+        return ["chosen (a column of the report's tables): The values that a tuning has chosen."]
+    return []
 
 
 def _column_descriptions() -> dict[str, str]:

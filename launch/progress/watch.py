@@ -267,6 +267,14 @@ RUNS_HEADER = ("run", "state", "jobs done", "duration", "size", "arms", "result"
 _MAX_LISTED_ARMS = 4
 
 
+def _measure_earlier_tuning_s(status: RunStatus) -> float:
+    """Return how long the tuning before the run's own jobs took, or 0 if the run has no readable tuning."""
+    if status.folder == status.run:
+        with suppress(ConfigError):
+            return read_status(status.run / TUNING).elapsed_s
+    return 0.0
+
+
 def format_run_row(status: RunStatus) -> list[str]:
     """Return a run's row in the table of ``decentral runs``, with the columns of ``RUNS_HEADER``."""
     state = "running" if status.is_alive else str(status.manifest.get("state"))
@@ -282,7 +290,7 @@ def format_run_row(status: RunStatus) -> list[str]:
         status.name,
         state,
         f"{done} of {len(status.jobs)}",
-        format_duration(status.elapsed_s),
+        format_duration(status.elapsed_s + _measure_earlier_tuning_s(status)),
         format_bytes(measure_bytes(status.run)),
         arm_names,
         describe_result(status.run, status.manifest),

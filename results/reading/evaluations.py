@@ -117,7 +117,8 @@ def align_evaluations(
     # evaluation.
     last = finals[_has_match(finals, evaluated, NODE)].assign(final=False, instant=True)
     known = pd.concat([last, evaluated])
-    evaluations = pd.concat([evaluations[~evaluations["instant"]], fill_to(known, instants)])
+    filled = _add_later_traffic(fill_to(known, instants), frames["round"])
+    evaluations = pd.concat([evaluations[~evaluations["instant"]], filled])
     needs_alignment = _has_match(averages, evaluated, JOB)
     last_s: dict[Any, float] = dict(averages[needs_alignment].groupby(JOB, observed=True)["time_s"].max())
     needs_alignment &= ~averages["final"]
@@ -132,6 +133,21 @@ def align_evaluations(
     if stopped_s:
         evaluations, averages = (_cut_stopped_jobs(rows, stopped_s) for rows in (evaluations, averages))
     return recount_rounds({**frames, "evaluation": evaluations, "average": averages}, round_ends)
+
+
+def _add_later_traffic(evaluations: pd.DataFrame, rounds: pd.DataFrame) -> pd.DataFrame:
+    """Return ``evaluations`` with the byte counters of the last round that each node had finished by then.
+
+    A node can send for many rounds without averaging. Its repeated evaluation then has outdated counters.
+    """
+    if evaluations.empty or rounds.empty:
+        return evaluations
+    times = evaluations[[*NODE, "time_s"]].reset_index(drop=True).sort_values("time_s")
+    counters = rounds[[*NODE, "time_s", *_BYTES]].astype(times.dtypes).sort_values("time_s", kind="stable")
+    latest = pd.merge_asof(times, counters, on="time_s", by=NODE).set_index(times.index).sort_index()
+    return evaluations.assign(
+        **{name: np.fmax(evaluations[name], latest[name].to_numpy()) for name in _BYTES}
+    )
 
 
 def _cut_stopped_jobs(rows: pd.DataFrame, stopped_s: Mapping[tuple[str, int], float]) -> pd.DataFrame:

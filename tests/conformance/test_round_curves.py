@@ -44,6 +44,25 @@ def run(out, **tables):
     return dc.run(EXPERIMENT | tables, out=out, executor="inline", report=False)
 
 
+def test_the_traffic_of_a_curve_includes_the_rounds_without_averaging(tmp_path):
+    """On slow links, a node of AD-PSGD often finishes several rounds before its model changes again."""
+    arm = {"name": "A", "algorithm": "adpsgd", "network": NETWORKS["slow"], "run.max_rounds": 30}
+    result = run(tmp_path, seeds=[1], arm=[arm])
+    repeated_with_new_traffic = 0
+    for node, rows in result.logs.evaluations.query("instant").groupby("node"):
+        lines = (result.folder / f"A/seed-1/nodes/{node:03}.jsonl").read_text(encoding="utf-8").splitlines()
+        events = [json.loads(line) for line in lines]
+        rounds = [event for event in events if event["event"] == "round"]
+        logged_times = {event["time_s"] for event in events if event["event"] == "evaluation"}
+        earlier_bytes = 0
+        for row in rows[rows["time_s"] < rounds[-1]["time_s"]].sort_values("time_s").itertuples():
+            sent = max([event["total_bytes"] for event in rounds if event["time_s"] <= row.time_s], default=0)
+            assert row.total_bytes == sent, (node, row.time_s)
+            repeated_with_new_traffic += row.time_s not in logged_times and sent > earlier_bytes
+            earlier_bytes = sent
+    assert repeated_with_new_traffic > 0
+
+
 def list_arms(*networks):
     return [
         {"name": f"{name} {network}", "network": NETWORKS[network], **keys}

@@ -81,7 +81,7 @@ def test_healthy_hosts_pass_all_checks(lab: Lab) -> None:
     )
     result = run_doctor(lab, hosts, "--set", "nodes=8", "--seeds", "1")
     assert result.exit_code == 0, result.output
-    assert "all checks passed: default-comparison can run on these 3 hosts" in result.stdout
+    assert "all checks passed: quickstart can run on these 3 hosts" in result.stdout
     assert "placement of all arms" in result.stdout
     links = re.findall(r"^ (\w+) +(\w+) +[\d.]+ ms +[\de.+]+ Mbit/s", result.stdout, re.MULTILINE)
     assert set(links) == {("a", "noisy"), ("noisy", "localhost"), ("localhost", "a"), ("noisy", "a")}
@@ -178,7 +178,7 @@ def test_experiment_is_validated_before_hosts_are_contacted(lab: Lab) -> None:
 def test_doctor_checks_the_local_machine_by_default() -> None:
     result = CliRunner().invoke(app, ["doctor"])
     assert result.exit_code == 0, result.output
-    assert result.stdout.splitlines()[-1] == "all checks passed: default-comparison can run on this machine"
+    assert result.stdout.splitlines()[-1] == "all checks passed: quickstart can run on this machine"
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,7 @@ def test_checks_pass_and_a_slow_link_is_measured(lab3: Lab, tmp_path: Path) -> N
     before = lab3.ssh(2, LIST_FILES_COMMAND)
     result = run_doctor(write_hosts(lab3, tmp_path / "hosts.toml", ports="20000-20099"), "--all-pairs")
     assert result.exit_code == 0, result.output
-    assert "all checks passed: default-comparison can run on these 3 hosts" in result.stdout
+    assert "all checks passed: quickstart can run on these 3 hosts" in result.stdout
     for i in (1, 2, 3):
         assert re.search(
             rf"^ h{i} +yes +root .* {re.escape(lab3.network.address(i))} ", result.stdout, re.MULTILINE

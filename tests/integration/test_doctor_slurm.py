@@ -31,7 +31,7 @@ def run_doctor(slurm: Slurm, nodes: int) -> subprocess.CompletedProcess[str]:
 def test_doctor_checks_all_nodes_of_the_allocation(slurm3: Slurm) -> None:
     result = run_doctor(slurm3, 3)
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "all checks passed: default-comparison can run on these 3 hosts" in result.stdout
+    assert "all checks passed: quickstart can run on these 3 hosts" in result.stdout
     for i in (1, 2, 3):
         address = re.escape(slurm3.lab.network.address(i))
         assert re.search(rf"^ h{i} +yes +root .* {address} ", result.stdout, re.MULTILINE), result.stdout

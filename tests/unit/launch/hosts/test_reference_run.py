@@ -54,7 +54,7 @@ def test_this_machine_reproduces_the_reference_and_keeps_no_files(sockets: Path)
     assert "Training steps can be compiled." in lines
     assert lines[-2:] == [
         "This machine reproduces the reference results.",
-        "all checks passed: default-comparison can run on this machine",
+        "all checks passed: quickstart can run on this machine",
     ]
     assert [*sockets.iterdir()] == []
 

@@ -294,6 +294,13 @@ def test_list_of_runs_shows_results_and_overrides(tmp_path: Path, arms: list[str
     assert format_run_row(read_status(run))[4:] == ["2 MB", "A", result, "train.lr=0.1"]
 
 
+def test_list_of_runs_counts_the_time_of_the_tuning(tmp_path: Path) -> None:
+    times = [f"2027-01-01T00:{minute:02}:00+00:00" for minute in (0, 5, 7)]
+    run = run_folder(tmp_path / "run", state="done", started_utc=times[1], ended_utc=times[2])
+    run_folder(run / "tuning", state="done", started_utc=times[0], ended_utc=times[1])
+    assert format_run_row(read_status(run))[3] == "0:07:00"
+
+
 def test_experiment_name_selects_its_newest_run(tmp_path: Path) -> None:
     stamps = ("20260101-100000", "20260102-090000-2", "20260102-090000-10", "20260102-090000")
     for name in (*(f"my-study-{stamp}" for stamp in stamps), "my-study-b-20270101-000000"):
