@@ -178,7 +178,7 @@ def _compare_logs(old: Path, new: Path, *, same_version: bool) -> Iterator[str]:
             if len(ones) != len(others):
                 counts.append(f"{name} has {len(others)} {kind} events instead of {len(ones)}")
             old_keys, new_keys = (set[str]().union(*events) for events in (ones, others))
-            keys = old_keys | new_keys if same_version else (old_keys & new_keys) - {"staleness"}
+            keys = old_keys | new_keys if same_version else _select_comparable_fields(old_keys, new_keys)
             for one, other in zip(ones, others, strict=False):
                 for key in keys if one != other else ():
                     if one.get(key) != other.get(key):
@@ -190,6 +190,14 @@ def _compare_logs(old: Path, new: Path, *, same_version: bool) -> Iterator[str]:
         listed = [f"{key} (by up to {changes[key]:.2g})" if changes[key] else key for key in keys_in_order]
         more = f" and {len(listed) - _LISTED_FIELDS} more fields" if listed[_LISTED_FIELDS:] else ""
         yield f"the logs differ in {', '.join(listed[:_LISTED_FIELDS])}{more}"
+
+
+def _select_comparable_fields(old: set[str], new: set[str]) -> set[str]:
+    """Return the log fields that have the same meaning in the logs of two versions."""
+    fields = (old & new) - {"staleness"}
+    if "ages_control" in old ^ new:  # Up to version 0.7.0, the ages of control messages had no own rows.
+        fields = {name for name in fields if not name.startswith("ages_")}
+    return fields
 
 
 def _drop_early_evaluations(old: list[Event], new: list[Event]) -> list[Event]:

@@ -239,6 +239,7 @@ _AFFECTS: Mapping[Change, Callable[[JobSpec, Path], bool]] = {
     Change.STATISTICS: _has_read_statistics,
     Change.NETWORK_GRAPHS: _has_misread_graph,
     Change.TCP_FLOWS: lambda job, run: not job.world.centralized,
+    Change.PULLS: lambda job, run: _mentions(run, b"answer_pings"),
     Change.COORDINATORS: lambda job, run: job.world.has_coordinator,
     Change.TRACE_GAPS: _has_filled_gaps,
 }

@@ -119,6 +119,30 @@ def test_a_custom_task_restarts_only_if_it_was_read_differently(changes, is_affe
     assert found == ["inputs"] * is_affected
 
 
+PUSHING = """
+from dataclasses import dataclass
+from typing import ClassVar
+
+
+@dataclass(frozen=True, kw_only=True)
+class A:
+    synchronous: ClassVar[bool] = False
+    local_steps: int
+
+    def run(self, node):
+        SETUP
+        for _ in node.rounds():
+            node.train(self.local_steps)
+"""
+
+
+@pytest.mark.parametrize(("setup", "is_affected"), [("pass", False), ("node.answer_pings(print)", True)])
+def test_a_custom_algorithm_restarts_only_if_it_answers_pings(setup, is_affected, tmp_path):
+    files = {"old_pulls.py": PUSHING.replace("SETUP", setup)}
+    found = find_changes(tmp_path, 'algorithm = "old_pulls:A"\ndata = "quadratic"', files, ["pulls"])
+    assert found == ["pulls"] * is_affected
+
+
 @pytest.mark.parametrize(("header", "is_affected"), [("", False), ("receiver,sender\n", True)])
 def test_a_graph_file_restarts_only_if_it_was_read_differently(header, is_affected, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -72,6 +72,13 @@ def test_a_new_field_is_a_difference_only_within_one_version(tmp_path: Path) -> 
     assert backward.verdict == "identical"
 
 
+@pytest.mark.parametrize(("old_fields", "verdict"), [({}, "identical"), ({"ages_control": [0]}, "different")])
+def test_ages_are_compared_only_if_both_logs_separate_control_messages(tmp_path, old_fields, verdict) -> None:
+    write_run(tmp_path / "old", {"event": "round", "ages_messages": [5], **old_fields})
+    write_run(tmp_path / "new", {"event": "round", "ages_messages": [2, 3], "ages_control": [0, 1]})
+    assert compare(tmp_path, same_version=False).verdict == verdict
+
+
 def test_a_run_that_another_commit_has_resumed_is_not_of_one_version() -> None:
     old = {"git": {"commit": "a"}}
     assert is_same_version(old, old | {"resumed": [old]})
