@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from decentral.results.plots.style import GRAY, add_arm_legend, assign_styles, encode_figure, new_figure
 
 CURVES = Path(__file__).parent
-APPENDIX_B = CURVES / "study/appendix-b/seed-1"
+APPENDIX_B = CURVES / "study/appendix-b"
 FIGURES = {
     APPENDIX_B: "divshare-appendix-b.svg",
     CURVES / "mosaic-fig8-non-iid": "mosaic-fig8-non-iid.svg",
@@ -30,12 +30,14 @@ def read_sources(folder: Path) -> dict[str, dict[str, Any]]:
     return dict(json.loads((folder / "sources.json").read_text(encoding="utf-8")))
 
 
-def read_curves(folder: Path) -> dict[str, pd.DataFrame]:
-    """Return the curves of an experiment's figure by their labels, which mark unfinished arms."""
-    curves = {}
-    for arm, source in read_sources(folder).items():
-        suffix = "" if source["finished"] else " (partial)"
-        curves[arm + suffix] = pd.read_csv(folder / source["file"]).query("not final")
+def read_curves(folder: Path) -> dict[str, list[pd.DataFrame]]:
+    """Return the curve of each seed of an experiment, by the arm's label, which marks unfinished arms."""
+    curves: dict[str, list[pd.DataFrame]] = {}
+    for index in sorted(folder.rglob("sources.json")):
+        for arm, source in read_sources(index.parent).items():
+            label = arm if source["finished"] else f"{arm} (partial)"
+            curve = pd.read_csv(index.parent / source["file"]).query("not final")
+            curves.setdefault(label, []).append(curve)
     return curves
 
 
@@ -47,8 +49,9 @@ def draw_experiment(folder: Path) -> Figure:
     figure, panels = new_figure(len(PANELS))
     panels[1].sharey(panels[0])
     for axes, (y, title) in zip(panels, PANELS.items(), strict=True):
-        for curve, style in zip(curves.values(), styles, strict=True):
-            axes.plot(curve[x], 100 * curve[y], color=style.color, marker=style.marker, markevery=5, ms=4)
+        for seeds, style in zip(curves.values(), styles, strict=True):
+            for curve in seeds:
+                axes.plot(curve[x], 100 * curve[y], color=style.color, marker=style.marker, markevery=5, ms=4)
         if folder in TARGET_PERCENT:
             axes.axhline(TARGET_PERCENT[folder], color=GRAY, linewidth=0.9, linestyle=":")
         axes.set_xlabel(x_label)

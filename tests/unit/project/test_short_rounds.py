@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from statistics import fmean
 
 import pytest
 from scipy.stats import sem
 
-from tests.support.curves import read_jobs
+from tests.support.curves import CURVES, read_jobs
 from tests.support.paths import ROOT
 
 Rows = list[dict[str, str]]
@@ -24,25 +25,67 @@ def find_evaluation_after_43_s(rows: Rows) -> dict[str, str]:
     return row
 
 
-def test_the_table_of_short_rounds_matches_the_curves() -> None:
+SETTING_NAMES = {
+    "appendix-b": "30 stragglers",
+    "authors-code": "30 stragglers",
+    "no-stragglers": "No stragglers",
+    "one-fragment": "30 stragglers, 1 fragment",
+    "message-cost-10-fragments": "No stragglers, costly messages, 10 fragments",
+    "message-cost-100-fragments": "No stragglers, costly messages, 100 fragments",
+    "ten-shards-one-fragment": "30 stragglers, 10 shards, 1 fragment",
+    "ten-shards-10-fragments": "30 stragglers, 10 shards, 10 fragments",
+    "15-stragglers": "15 stragglers",
+    "aws-regions": "AWS regions",
+}
+"""The manual's name for each experiment of docs/curves/study.py on CIFAR-10."""
+
+
+def read_seeds(experiment: str) -> dict[str, list[Rows]]:
+    """Return the evaluations of each stored seed, by arm."""
+    curves: dict[str, list[Rows]] = {}
+    for folder in sorted((CURVES / "study" / experiment).glob("seed-*")):
+        for arm, (_, rows) in read_jobs(f"study/{experiment}/{folder.name}").items():
+            curves.setdefault(arm, []).append(rows)
+    return curves
+
+
+def format_time(rows: Rows, accuracy: float) -> str:
+    times_s = [float(row["time_s"]) for row in rows[:-1] if float(row["node_avg"]) >= accuracy]
+    return f"{times_s[0]:.0f}" if times_s else "never"
+
+
+def list_table_rows() -> Iterator[str]:
+    """Yield a row for each stored arm. A cell has one value per seed."""
+    for experiment, setting in SETTING_NAMES.items():
+        for arm, seeds in read_seeds(experiment).items():
+            finals = [rows[-1] for rows in seeds]
+            assert {(row["time_s"], row["samples"]) for row in finals} == {("100.7", "10000")}
+            columns = [
+                *([f"{100 * float(row[name]):.1f}" for row in finals] for name in ("node_avg", "avg_model")),
+                *([format_time(rows, accuracy) for rows in seeds] for accuracy in (0.5, 0.55, 0.6)),
+                [f"{fmean(float(row['total_bytes']) for row in finals) / 1e6:.0f}"],
+            ]
+            yield f"| {' | '.join([setting, arm, *map(', '.join, columns)])} |"
+
+
+def test_the_table_of_short_rounds_has_every_stored_job() -> None:
     page = read_page("full-length.md")
+    rows = list(list_table_rows())
+    assert len(rows) >= 5
+    assert [row for row in rows if row not in page] == []
     jobs = read_jobs(APPENDIX_B)
-    assert len(jobs) == 4
-    for arm, (_, rows) in jobs.items():
-        *curve, last = rows
-        assert (last["time_s"], last["samples"]) == ("100.7", "10000")
-        times = [f"{float(row['time_s']):.0f}" for row in curve if float(row["node_avg"]) >= 0.6]
-        cells = [
-            arm,
-            times[0] if times else "Not reached",
-            *(f"{100 * float(last[name]):.1f}" for name in ("node_avg", "avg_model")),
-            last["round"],
-            f"{float(last['total_bytes']) / 1e6:.0f}",
-        ]
-        assert f"| {' | '.join(cells)} |" in page
     swift = float(find_evaluation_after_43_s(jobs["SWIFT"][1])["node_avg"])
     assert f"SWIFT's nodes reach {100 * swift:.1f} % on packets" in page
     assert f"are {jobs['DivShare'][0]['staleness']:.1f} rounds old" in page
+
+
+def test_the_gain_over_the_authors_code_matches_the_curves() -> None:
+    page = read_page("divshare.md")
+    divshare = float(read_jobs(APPENDIX_B)["DivShare"][1][-1]["node_avg"])
+    for arm, (source, rows) in read_jobs("study/authors-code/seed-1").items():
+        gain = 100 * (divshare / float(rows[-1]["node_avg"]) - 1)
+        assert f"{gain:.0f} % over the authors' {arm.split()[0]}" in page
+        assert f"{source['staleness']:.0f} rounds old" in page
 
 
 def find_time(rows: Rows, accuracy: float) -> float:
