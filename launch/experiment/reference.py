@@ -161,6 +161,13 @@ def _paper_symbols(key: KeyDoc) -> list[str]:
     return [] if match is None else [each for each in match.groups() if each]
 
 
+_COLUMNS_BY_HEADING = {
+    "sent": "bytes_per_node",
+    "delivered": "delivered_per_node",
+    "enqueued": "made_per_node",
+}
+
+
 def _explain_column(name: str, columns: dict[str, str]) -> list[str]:
     """Return the explanation of the result column ``name``, or nothing if there is no such column."""
     if name in columns:
@@ -168,6 +175,9 @@ def _explain_column(name: str, columns: dict[str, str]) -> list[str]:
     estimate = f"{name}_mid"  # A table shows this estimate and its interval in one column.
     if estimate in columns:
         return [f"{name} (a column of the report's tables): {columns[estimate]}"]
+    if name in _COLUMNS_BY_HEADING:
+        column = _COLUMNS_BY_HEADING[name]
+        return [f"{name} (a column of the report's tables, and {column} in summary.csv): {columns[column]}"]
     if name == "chosen":
         return ["chosen (a column of the report's tables): The values that a tuning has chosen."]
     return []

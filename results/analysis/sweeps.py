@@ -91,7 +91,9 @@ class Trial:
     def mean_time_s(self) -> float:
         """The mean of ``times``, by which trials are ordered, or NaN if any seed missed the target."""
         known = len(self.times) == self.seeds and np.isfinite(self.times).all()
-        return float(self.times.mean()) if known else math.nan
+        if not known:
+            return math.nan
+        return round(float(self.times.mean()), 9)  # A rounding error must not decide a tie.
 
     @property
     def scenario(self) -> dict[str, Any]:

@@ -40,6 +40,7 @@ from decentral.results.reading.run_data import (
     DAMAGED,
     FIELDS,
     SERVER_PREFIX,
+    TUNING_FOLDER,
     Fidelity,
     Job,
     Network,
@@ -68,7 +69,7 @@ def read_run(folder: Path, only: tuple[str, int] | None = None) -> Run:
         only: the arm and seed of a single job to read. By default, all jobs are read.
 
     Raises:
-        ConfigError: ``folder`` is not a run folder.
+        ConfigError: ``folder`` is not a run folder, or its run has not finished its tuning.
     """
     return read_logs(open_run(Path(folder), only))
 
@@ -84,6 +85,11 @@ def open_run(folder: Path, only: tuple[str, int] | None = None) -> StoredRun:
         )
     settings = {arm["name"]: arm for arm in resolved.get("arms", [])}
     listed = manifest["jobs"] if "jobs" in manifest else _find_jobs(folder, resolved)
+    if not listed and (folder / TUNING_FOLDER / "manifest.json").exists():
+        raise ConfigError(
+            f"{folder} has no results yet, because its jobs start after the tuning; wait for the run, or "
+            f"resume it if it has stopped. The results of the tuning so far are in {folder / TUNING_FOLDER}"
+        )
     entries = {(entry["arm"], entry["seed"]): entry for entry in listed}
     checked = (
         _check_files(job, folder, entries.get((job.arm, job.seed), {}), settings.get(job.arm, {}))

@@ -133,6 +133,23 @@ def test_keys_on_one_line_are_swept_together(tmp_path: Path) -> None:
     assert trained == [(0.1, 1, None), (0.2, 3, None)] * 2
 
 
+def test_equal_mean_times_are_equal_despite_rounding_errors() -> None:
+    seeds = np.array([0.56, 0.8, 1.04]), np.array([0.72, 0.72, 0.96])
+    assert seeds[0].mean() != seeds[1].mean()
+    assert {Trial("arm", "arm", {}, np.zeros(3), times, {}, 3, "").mean_time_s for times in seeds} == {0.8}
+
+
+def test_a_run_that_is_still_tuning_has_no_report(tmp_path: Path) -> None:
+    """Its table would be empty, and would name chosen values although candidates are missing."""
+    (tmp_path / "resolved.json").write_text(json.dumps({"arms": [{"name": "A"}], "seeds": [1]}))
+    (tmp_path / "tuning").mkdir()
+    (tmp_path / "tuning/manifest.json").write_text("{}")
+    result = CliRunner().invoke(app, ["report", str(tmp_path)])
+    assert result.exit_code == 2
+    assert "has no results yet" in " ".join(result.output.split())
+    assert not (tmp_path / "report.html").exists()
+
+
 def test_time_ratio_is_a_geometric_mean_with_a_confidence_interval() -> None:
     """The ratio is the geometric mean over the seeds, so ratios of 1/2 and 2 average to 1."""
 

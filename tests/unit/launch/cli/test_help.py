@@ -25,7 +25,7 @@ def test_help_explains_the_top_level_tables(topic: str, expected: str) -> None:
     assert expected in result.stdout
 
 
-@pytest.mark.parametrize("column", [*TARGET_COLUMNS, "chosen"])
+@pytest.mark.parametrize("column", [*TARGET_COLUMNS, "chosen", "sent", "delivered", "enqueued"])
 def test_help_explains_the_columns_of_a_table_for_a_paper(column: str) -> None:
     result = CliRunner().invoke(app, ["help", column])
     assert result.exit_code == 0
