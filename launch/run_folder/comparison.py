@@ -195,7 +195,7 @@ def _compare_logs(old: Path, new: Path, *, same_version: bool) -> Iterator[str]:
 def _select_comparable_fields(old: set[str], new: set[str]) -> set[str]:
     """Return the log fields that have the same meaning in the logs of two versions."""
     fields = (old & new) - {"staleness"}
-    if "ages_control" in old ^ new:  # Up to version 0.7.0, the ages of control messages had no own rows.
+    if "ages_control" in old ^ new:  # Up to version 0.7.0, the ages of control messages were not separate.
         fields = {name for name in fields if not name.startswith("ages_")}
     return fields
 
