@@ -74,6 +74,10 @@ def test_the_table_of_short_rounds_has_every_stored_job() -> None:
     assert len(rows) >= 5
     assert [row for row in rows if row not in page] == []
     jobs = read_jobs(APPENDIX_B)
+    mosaic_rounds, divshare_rounds = (
+        jobs[arm][1][-1]["round"] for arm in ("Mosaic K=16, degree 2", "DivShare")
+    )
+    assert f"after {mosaic_rounds} rounds, against {divshare_rounds}" in page
     swift = float(find_evaluation_after_43_s(jobs["SWIFT"][1])["node_avg"])
     assert f"SWIFT's nodes reach {100 * swift:.1f} % on packets" in page
     assert f"are {jobs['DivShare'][0]['staleness']:.1f} rounds old" in page
