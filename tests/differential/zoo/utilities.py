@@ -120,7 +120,7 @@ CASES = {
     "accumulated_gradient_hook": Case(changed_by(clip_accumulated_gradient), EAGER),
     "forward_hooks": Case(changed_by(double_outputs), ALL),
     "backward_hook": Case(BackwardHook, COMPILED),
-    "activation_hook": Case(ActivationHook, EAGER),
+    "activation_hook": Case(ActivationHook, COMPILED),
     "checkpoint_reentrant": Case(partial(Checkpointed, reentrant=True), EAGER),
     "checkpoint": Case(partial(Checkpointed, reentrant=False), EAGER),
     "gradient_reversal": Case(GradientReversal, COMPILED),
