@@ -360,6 +360,8 @@ def test_a_key_has_an_effect_or_gets_a_note(seed: int, tmp_path: Path) -> None:
         other = build(fewer)
         if other is None or other.jobs[0].arm == study.jobs[0].arm:
             noted.discard(key)
+        elif key == "run.test_after" and has_default_interval(keys, study, other):
+            continue
         elif run_keys(fewer, tmp_path / key) == expected:
             unchanged.add(key)
     assert noted <= unchanged, f"false notes for {noted - unchanged}: {keys}"
@@ -369,6 +371,14 @@ def test_a_key_has_an_effect_or_gets_a_note(seed: int, tmp_path: Path) -> None:
     if not any(end["round"] for end in list_node_ends(expected)):  # Only finished rounds are evaluated.
         silent.discard("evaluate.after")
     assert not silent, f"no effect and no note for {silent}: {keys}"
+
+
+def has_default_interval(keys: Keys, study, without_key) -> bool:
+    """Return whether ``run.test_after`` gives the interval that a short job gets by default."""
+    interval_s = study.jobs[0].arm.run.test_every_s
+    if "run.test_every_s" in keys or interval_s is None:
+        return False
+    return interval_s == without_key.jobs[0].arm.run.test_every_s
 
 
 def find_masked_keys(keys: Keys) -> set[str]:
