@@ -83,7 +83,7 @@ def list_outcomes(folder, top, arms, sweep):
     return outcomes
 
 
-@pytest.mark.parametrize("seed", list_seeds(in_ci=4))
+@pytest.mark.parametrize("seed", list_seeds(in_ci=2))
 def test_a_job_does_not_depend_on_the_other_arms_and_swept_values(seed, tmp_path):
     rng = random.Random(seed)
     for attempt in range(20):  # The law allows a refusal, so the test draws again.

@@ -73,9 +73,7 @@ def fate(monkeypatch: pytest.MonkeyPatch) -> CrashSchedule:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", mark_exhaustive(ALGORITHMS, except_for=["mosaic", "divshare", "adpsgd", "swift", "fedavg"])
-)
+@pytest.mark.parametrize("name", mark_exhaustive(ALGORITHMS, except_for=["mosaic", "adpsgd", "fedavg"]))
 def test_run_continues_after_nodes_crash_at_random_points(
     name: str, fate: CrashSchedule, tmp_path: Path
 ) -> None:

@@ -32,6 +32,7 @@ def test_writes_do_not_change_the_results(name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.linux
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("name", NAMES)
 def test_writes_do_not_change_the_results_of_processes(name, processes, tmp_path):
     expected = run(make_arm(name, writes=False), tmp_path / "reads").models

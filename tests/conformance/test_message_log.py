@@ -141,7 +141,7 @@ def test_the_log_changes_no_result(name, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", FIVE)
+@pytest.mark.parametrize("name", mark_exhaustive(FIVE, except_for=["mosaic", "adpsgd"]))
 def test_the_log_is_identical_with_both_executors_and_after_a_resume(
     name,
     processes,  # noqa: F811

@@ -204,7 +204,7 @@ def check_map(oracle, run):
                 oracle.check(oracle.parse_name(bold.variant), plain, "bold in the map", is_final=False)
 
 
-@pytest.mark.parametrize("seed", list_seeds(in_ci=5))
+@pytest.mark.parametrize("seed", list_seeds(in_ci=3))
 def test_no_arm_wins_through_an_advantage(seed, tmp_path):
     top, arms, sweep = draw_experiment(random.Random(seed))
     results = run_experiment(tmp_path, top, arms, sweep)

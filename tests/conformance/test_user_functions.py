@@ -126,6 +126,7 @@ def test_a_server_computes_on_the_public_samples(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.linux
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("name", ["Everything", "Distilling", "Server"])
 def test_the_executors_agree(name, processes, tmp_path):
     settings = make_arm(name, "RANDOM")

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
+from decentral.data.storage import code_folder
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.regression.cases import ALGORITHMS, CASES, Match
@@ -84,6 +85,16 @@ def list_parameters(*modes: str) -> list[Any]:
     ]
 
 
+def make_cache(folder: Path) -> Path:
+    """Return a new cache for the cases' datasets. It shares the compiled code of the other tests."""
+    compiled = code_folder()
+    compiled.mkdir(0o700, parents=True, exist_ok=True)
+    cache = folder / "cache"
+    cache.mkdir(0o700)
+    (cache / compiled.name).symlink_to(compiled)
+    return cache
+
+
 class Outcomes:
     """Runs the selected cases when a test first needs them, once for all pytest-xdist workers.
 
@@ -104,7 +115,7 @@ class Outcomes:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not folder.exists():
                 folder.mkdir()
-                outcomes = self._run(Workspace(folder, self._folder / "cache"), executor, checkpoints)
+                outcomes = self._run(Workspace(folder, make_cache(folder)), executor, checkpoints)
                 (folder / "outcomes.json").write_text(json.dumps(outcomes), encoding="utf-8")
         if not (folder / "outcomes.json").exists():
             pytest.fail(f"the runs in {folder} did not finish; see the first failed test", pytrace=False)

@@ -74,6 +74,7 @@ def test_the_summary_has_the_exact_seeds_and_names(run):
     assert {path.parent.name for path in run.glob("*/seed-1")} == {"Ours-w-o-aging", "Ours-w-o-aging-2"}
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize("name", ["manifest.json", "resolved.json", "Ours-w-o-aging/seed-1/nodes/000.jsonl"])
 def test_a_damaged_file_is_named_and_the_earlier_report_stays(run, name):
     (run / name).write_bytes((run / name).read_bytes()[:300])

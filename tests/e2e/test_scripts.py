@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.waiting import wait_for
 
 RUN, CHECK = "launch/run_cluster.sh", "tests/run.sh"
 SCRIPTS = ("launch/bootstrap.sh", RUN, CHECK, ".ci/run", ".ci/quick")
@@ -426,4 +427,5 @@ def test_ci_runs_the_quick_tests_in_a_group_writable_clone(checkout: Checkout) -
     assert result.returncode == 7, result.stderr
     umask, mode, script = result.stdout.splitlines()
     assert (umask, mode) == ("0002", "775")
-    assert not Path(script).exists(), "the clone must be removed"
+    folder = Path(script).parents[3]
+    wait_for("the removal of the clone", lambda: not folder.exists(), timeout_s=60)

@@ -20,6 +20,7 @@ from decentral.network.periods import Period, Stage
 from decentral.network.server_link import Server
 from decentral.network.timeline import Timeline
 from tests.support.scripted_nodes import make_message_info, network
+from tests.support.tiers import mark_exhaustive
 
 N = 9
 MS = 1_000_000
@@ -170,7 +171,7 @@ def list_links(matrix, n):
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("first_seed", range(0, 100, 4))
+@pytest.mark.parametrize("first_seed", mark_exhaustive(range(0, 100, 4), except_for=range(0, 24, 4)))
 def test_conditions_equal_a_computation_from_scratch(first_seed):
     for seed in range(first_seed, first_seed + 4):
         world = World(seed)
