@@ -50,7 +50,7 @@ def measure_traffic(logs):
     return models, messages
 
 
-@pytest.mark.parametrize("seed", list_seeds(in_ci=4))
+@pytest.mark.parametrize("seed", list_seeds(in_ci=2))
 def test_with_their_defaults_all_algorithms_send_equally_much(seed, tmp_path):
     top, arms, sweep = draw_experiment(random.Random(seed))
     folder = run_experiment(tmp_path, top, arms, sweep).folder

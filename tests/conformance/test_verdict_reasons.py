@@ -82,6 +82,7 @@ def test_a_server_with_its_own_link_can_win(network, tmp_path):
     assert_shown_everywhere(results, "has an upload bandwidth of 100 Mbit/s, whereas a fast node has")
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     "lines",
     [
@@ -114,6 +115,7 @@ def test_arms_with_different_initial_models_do_not_beat_each_other(tmp_path):
     assert 'give all arms run.init = "common"' in read_verdict(results)
 
 
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(("algorithm", "until_s"), [("fedavg", 7.5), ("dpsgd", 7.5), ("dpsgd", 3.0)])
 def test_the_verdict_names_a_long_wait_for_an_offline_node(algorithm, until_s, tmp_path):
     timeline = f"timeline = [{{ from_s = 1.5, until_s = {until_s}, nodes = [0], away = true }}]\n"

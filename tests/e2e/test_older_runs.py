@@ -4,7 +4,6 @@ import hashlib
 import json
 import re
 import shutil
-import subprocess
 
 import numpy as np
 import pytest
@@ -17,7 +16,7 @@ from decentral.launch.runs.outdated_arms import find_corrections, select_restart
 from decentral.launch.user_code.imports import isolate_imports
 from tests.regression.runs import rewind
 from tests.support.released_runs import decline_graphs, unpack
-from tests.support.user_programs import PROGRAM
+from tests.support.user_programs import call_in_this_process
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -84,10 +83,9 @@ class Own:
 """
 
 
-def call(folder, *arguments):
-    """Return the exit code and the output of a command, with single spaces."""
-    result = subprocess.run([*PROGRAM, *map(str, arguments)], cwd=folder, capture_output=True, check=False)
-    return result.returncode, " ".join((result.stdout + result.stderr).decode().split())
+def call(folder, *arguments, code=0):
+    """Check the exit code of a command, and return its output with single spaces."""
+    return " ".join(call_in_this_process(folder, *arguments, code=code).split())
 
 
 def find_changes(folder, lines, files, changes):
@@ -182,14 +180,12 @@ def test_a_corrected_arm_starts_again_and_ends_like_a_new_run(tmp_path):
     run = unpack("a36ba498.convolution", tmp_path) / "convolution"
     (arm,) = dc.read(run).summary.index
     assert dc.read(run).module(arm, 1, 0) is not None
-    code, output = call(tmp_path, "repeat", run, "--out", "again", "--no-report")
-    assert code == 7
+    output = call(tmp_path, "repeat", run, "--out", "again", "--executor", "inline", "--no-report", code=7)
     assert re.search(f'version 0.4.0 corrected the weights [a-z ]+, which concerns "{arm}"', output)
 
     earlier = (run / "resolved.json").read_bytes()
     rewind(run, [arm])
-    code, output = call(tmp_path, "resume", run, "--no-report")
-    assert code == 0
+    output = call(tmp_path, "resume", run, "--no-report")
     assert f'arm "{arm}" starts again from round 0, because version 0.4.0 corrected' in output
     (repetition,) = tmp_path.glob("again/*")
     assert np.array_equal(dc.read(run).models(arm, 1)[0], dc.read(repetition).models(arm, 1)[0])
@@ -198,13 +194,12 @@ def test_a_corrected_arm_starts_again_and_ends_like_a_new_run(tmp_path):
     assert checksum == hashlib.sha256((run / "resolved.json").read_bytes()).hexdigest()
 
     rewind(run, [arm])
-    assert "starts again" not in call(tmp_path, "resume", run, "--no-report")[1]
+    assert "starts again" not in call(tmp_path, "resume", run, "--no-report")
 
 
 def test_a_corrected_arm_trains_for_longer_from_round_0(tmp_path):
     run = unpack("a36ba498.convolution", tmp_path) / "convolution"
-    code, output = call(tmp_path, "resume", run, "--set", "run.max_rounds=50", "--no-report")
-    assert code == 0
+    output = call(tmp_path, "resume", run, "--set", "run.max_rounds=50", "--no-report")
     assert "starts again from round 0, because version 0.4.0 corrected" in output
 
 
@@ -214,11 +209,11 @@ def test_tcp_flows_are_reported_as_such_and_run_again_on_packets(tmp_path):
         return json.loads(log.read_text(encoding="utf-8").splitlines()[0]).get("queue_s")
 
     run = unpack("46fdbcc7", tmp_path) / "networks"
-    assert call(tmp_path, "report", run)[0] == 0
-    assert call(tmp_path, "resume", run, "--no-report")[0] == 0
+    call(tmp_path, "report", run)
+    call(tmp_path, "resume", run, "--no-report")
     assert read_queue_s(run) is None
-    assert call(tmp_path, "repeat", run, "--out", "again", "--no-report")[0] == 7
-    assert call(tmp_path, "resume", run, "--set", "run.max_rounds=45", "--no-report")[0] == 0
+    call(tmp_path, "repeat", run, "--out", "again", "--executor", "inline", "--no-report", code=7)
+    call(tmp_path, "resume", run, "--set", "run.max_rounds=45", "--no-report")
     assert [read_queue_s(each) for each in (*tmp_path.glob("again/*"), *tmp_path.glob("networks-*"))] == [
         0.05
     ] * 2
@@ -234,8 +229,8 @@ def test_the_file_of_an_older_run_has_its_settings_or_is_refused(tmp_path):
     with pytest.raises(ConfigError, match=r"write network\.min_mbps = 0\.1") as error:
         dc.run(path, out=tmp_path, executor="inline")
     assert "decentral repeat" in str(error.value)
-    assert call(tmp_path, "validate", path)[0] == 2
-    assert call(tmp_path, "validate", shutil.copy(path, tmp_path / "copy.toml"))[0] == 0
+    call(tmp_path, "validate", path, code=2)
+    call(tmp_path, "validate", shutil.copy(path, tmp_path / "copy.toml"))
 
 
 @pytest.mark.parametrize(

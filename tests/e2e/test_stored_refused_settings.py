@@ -1,6 +1,7 @@
 """A run keeps working although today's release refuses the settings of its experiment."""
 
-import subprocess
+import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -10,7 +11,7 @@ from decentral.errors import ConfigError
 from decentral.launch.plan import study
 from decentral.launch.runs import session
 from tests.regression.runs import rewind
-from tests.support.user_programs import PROGRAM
+from tests.support.user_programs import call_in_this_process
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -63,10 +64,8 @@ TASK = task(model=make, train=Noisy(y), test=(x, y))
 
 
 def call(*arguments, code=0):
-    result = subprocess.run([*PROGRAM, *map(str, arguments)], capture_output=True, check=False)
-    output = " ".join((result.stdout + result.stderr).decode().split())
-    assert result.returncode == code, output
-    return output
+    sys.modules.pop("stored_code", None)  # A new process would start with an empty list STARTED.
+    return " ".join(call_in_this_process(Path.cwd(), *arguments, code=code).split())
 
 
 def test_no_refusal_applies_to_a_stored_run(tmp_path, monkeypatch):

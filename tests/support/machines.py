@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -14,6 +15,7 @@ from threading import Thread
 
 import pytest
 
+from decentral.data.storage import cache_folder
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
 
@@ -75,9 +77,17 @@ def find_rig(name: str) -> str:
     return str(python)
 
 
+def _copy_network_kernels(cache: Path) -> None:
+    """Copy this machine's compiled network loops into ``cache``, which saves up to a minute."""
+    folder = cache / "compiled"
+    folder.mkdir(0o700)
+    for kernel in (cache_folder() / folder.name).glob("*.numba"):
+        shutil.copy(kernel, folder)
+
+
 @contextmanager
 def open_machine(name: str) -> Iterator[Machine]:
-    """Yield the machine ``native``, ``macos``, ``wine`` or ``arm``, with an empty cache of compiled code."""
+    """Yield the machine ``native``, ``macos``, ``wine`` or ``arm``, without any compiled training steps."""
     with tempfile.TemporaryDirectory() as cache:
         variables = {"DECENTRAL_CACHE": cache, "PYTHONPATH": str(ROOT), "COLUMNS": "200"}
         variables["MPLBACKEND"] = "agg"  # Windows and macOS would open a window, which needs a screen
@@ -87,6 +97,7 @@ def open_machine(name: str) -> Iterator[Machine]:
             if sys.platform != "linux":
                 pytest.skip("the simulated macOS needs Linux")
             variables["PYTHONPATH"] += f":{PLATFORMS / 'macos'}"
+            _copy_network_kernels(Path(cache))
             yield Machine(name, sys.executable, variables, is_linux=False)
         elif name == "arm":
             yield Machine(name, find_rig(name), variables, is_linux=True)

@@ -123,6 +123,7 @@ def test_each_pair_that_exchanges_a_message_has_a_connection():
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive_repeats
 @pytest.mark.parametrize(
     ("name", "settings", "options"),
     [
