@@ -85,7 +85,7 @@ def network_models(draw: st.DrawFn) -> NetworkModel:
 
 
 def run_operations(model: NetworkModel, operations: list[Any]) -> tuple[Links, list[Arrival]]:
-    """Apply ``operations``, finish all transfers, and check the accounting after each call and arrival."""
+    """Apply ``operations``, finish all transfers and check the message accounting after every event."""
     links = Links(model, traced_ns=INFINITE_NS)
     arrivals: list[Arrival] = []
     enqueued: list[tuple[int, MessageInfo]] = []
@@ -111,9 +111,6 @@ def run_operations(model: NetworkModel, operations: list[Any]) -> tuple[Links, l
             now_ns = step()
         assert_accounted(links, enqueued)
     while links.next_event()[0] < INFINITE_NS:
-        arrived = len(arrivals)
         step()
-        if len(arrivals) > arrived:
-            assert_accounted(links, enqueued)
-    assert_accounted(links, enqueued)
+        assert_accounted(links, enqueued)
     return links, arrivals
