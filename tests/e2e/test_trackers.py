@@ -68,7 +68,7 @@ def test_tracker_receives_each_metric_once_across_a_resume(tmp_path: Path) -> No
     (tmp_path / "mine.py").write_text(CUSTOM_TRACKERS)
     arguments = "--track", "mine:Heard", "--set=checkpoint.every=5", "--set=nodes=4", "--set=network=ideal"
     tracker_log = tmp_path / "out" / "heard.jsonl"
-    with Run(tmp_path, add_brake(short_experiment(100), tmp_path / "brake"), *arguments) as run:
+    with Run(tmp_path, add_brake(short_experiment(600), tmp_path / "brake"), *arguments) as run:
         wait_for(  # metrics must arrive while the run is in progress
             "it hears no scores",
             lambda: tracker_log.exists() and tracker_log.read_text().count('"log"') > 2,

@@ -19,6 +19,7 @@ from tests.lab.experiments import (
     long_experiment,
     short_experiment,
 )
+from tests.lab.fixtures import reset_lab
 from tests.lab.hosts_file import write_hosts
 from tests.lab.lab import Lab
 from tests.lab.launching import START_TIMEOUT_S, Results, Run, inline_results, pause_node
@@ -37,6 +38,18 @@ def here(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Results]:
     return cache(lambda name: inline_results(tmp_path_factory.mktemp("here"), EXPERIMENTS[name]))
 
 
+@pytest.fixture(scope="module")
+def hosts(request: pytest.FixtureRequest) -> Lab:
+    """Start the hosts before the test, so that they do not count as its leaks."""
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def lab(hosts: Lab) -> Iterator[Lab]:
+    yield hosts
+    reset_lab(hosts)
+
+
 def check_all_hosts(lab: Lab, folder: Path, experiment: str, expected: Results) -> None:
     """Run ``experiment``, and check that every host gets nodes and the results are as expected."""
     hosts = write_hosts(lab, folder / "hosts.toml")
@@ -48,11 +61,11 @@ def check_all_hosts(lab: Lab, folder: Path, experiment: str, expected: Results) 
 
 
 @pytest.mark.parametrize("work", mark_exhaustive(EXPERIMENTS, except_for=["quadratic"]))
-@pytest.mark.parametrize("lab", mark_exhaustive(["lab3", "lab10"], except_for=["lab3"]))
-def test_three_and_ten_hosts(
-    lab: str, work: str, here: Callable[[str], Results], tmp_path: Path, request: pytest.FixtureRequest
-) -> None:
-    check_all_hosts(request.getfixturevalue(lab), tmp_path, EXPERIMENTS[work], here(work))
+@pytest.mark.parametrize(
+    "hosts", mark_exhaustive(["three_hosts", "ten_hosts"], except_for=["three_hosts"]), indirect=True
+)
+def test_three_and_ten_hosts(lab: Lab, work: str, here: Callable[[str], Results], tmp_path: Path) -> None:
+    check_all_hosts(lab, tmp_path, EXPERIMENTS[work], here(work))
 
 
 def test_postponed_trainings_on_three_hosts(
