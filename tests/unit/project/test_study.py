@@ -23,6 +23,7 @@ def read_cells(name: str, arm: str, column: str, where: dict[str, str] | None = 
     """Return ``column`` for each seed of ``arm``, in the jobs that have the swept values ``where``."""
     wanted = {"arm": arm} | (where or {})
     rows = [row for row in read_rows(CURVES / f"study/{name}.csv") if wanted.items() <= row.items()]
+    rows.sort(key=lambda row: int(row["seed"]))  # The seeds may have finished in any order.
     assert len(rows) >= 3
     assert [int(row["seed"]) for row in rows] == list(range(1, len(rows) + 1))
     return [row[column] for row in rows]
@@ -180,7 +181,6 @@ def quote_movielens() -> Iterator[str]:
     without, slow = ({arm: read_rmse(name, arm, 650) for arm in PUBLISHED_ARMS} for name in MOVIELENS)
     lead = {arm: 100 * (1 - fmean(slow["DivShare"]) / fmean(slow[arm])) for arm in PUBLISHED_ARMS}
     yield f"{lead['AD-PSGD']:.1f} % below AD-PSGD and {lead['SWIFT']:.0f} % below SWIFT"
-    yield f"by only {format_mean(subtract(slow['AD-PSGD'], slow['DivShare']), 3)}"
     rises = [100 * (fmean(slow[arm]) / fmean(without[arm]) - 1) for arm in PUBLISHED_ARMS]
     yield "by {:.0f} % for DivShare, {:.0f} % for AD-PSGD and {:.0f} % for SWIFT".format(*rises)
     sent = [fmean(read_values(MOVIELENS[1], arm, "bytes_per_node")) for arm in ("DivShare", "AD-PSGD")]
@@ -189,6 +189,29 @@ def quote_movielens() -> Iterator[str]:
         fmean(source["staleness"] for source, _ in read_seeds(name, AUTHORS_ARMS[1])) for name in MOVIELENS
     ]
     yield "{:.0f} rounds old without stragglers, and {:.0f} rounds old with them".format(*ages)
+
+
+def format_seeds_time(times_s: Sequence[float]) -> str:
+    """Return the mean time to the target, or the number of seeds that reach it if some do not."""
+    reached = sum(map(math.isfinite, times_s))
+    if reached == len(times_s):
+        return f"{fmean(times_s):.0f}"
+    return f"reached by {reached} of {len(times_s)} seeds"
+
+
+def quote_straggler_grid() -> Iterator[str]:
+    def read_arms(column: str, stragglers: int, factor: int) -> list[list[float]]:
+        where = {"network.stragglers": str(stragglers), "network.straggler_factor": str(factor)}
+        return [read_values("fig8", arm, column, where) for arm in ("AD-PSGD", "DivShare")]
+
+    for factor in range(1, 6):
+        leads = []
+        times = []
+        for stragglers in (7, 15, 30):
+            leads.append(format_mean(subtract(*read_arms("node_avg", stragglers, factor)), 3))
+            adpsgd_s, divshare_s = read_arms("time_to_target", stragglers, factor)
+            times.append(f"{format_seeds_time(divshare_s)} / {format_seeds_time(adpsgd_s)}")
+        yield format_row(str(factor), *leads, *times)
 
 
 def quote_mosaic_movielens() -> Iterator[str]:
@@ -260,6 +283,7 @@ PAGES = {
     quote_send_queue: "docs/results/divshare.md",
     quote_aws_movielens: "docs/results/divshare.md",
     quote_movielens: "docs/results/divshare.md",
+    quote_straggler_grid: "docs/results/divshare.md",
     quote_mosaic_movielens: "docs/results/mosaic.md",
     quote_argus: "docs/results/attacks.md",
     quote_examples: "examples/README.md",
