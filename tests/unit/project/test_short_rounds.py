@@ -83,6 +83,22 @@ def test_the_table_of_short_rounds_has_every_stored_job() -> None:
     assert f"are {jobs['DivShare'][0]['staleness']:.1f} rounds old" in page
 
 
+def read_final_accuracies() -> dict[str, list[float]]:
+    """Return the accuracy of each seed of appendix_b in percent, by arm."""
+    curves = read_seeds("appendix-b")
+    return {arm: [100 * float(rows[-1]["node_avg"]) for rows in seeds] for arm, seeds in curves.items()}
+
+
+def test_the_lead_of_mosaic_exceeds_the_differences_between_seeds() -> None:
+    page = read_page("full-length.md")
+    finals = read_final_accuracies()
+    lead = min(finals["Mosaic K=16, degree 2"]) - max(finals["DivShare"])
+    spread = max(max(seeds) - min(seeds) for seeds in finals.values())
+    assert lead > spread
+    assert f"ends {lead:.1f} points above DivShare's best" in page
+    assert f"differ by at most {spread:.1f} points" in page
+
+
 def test_the_gain_over_the_authors_code_matches_the_curves() -> None:
     page = read_page("divshare.md")
     divshare = float(read_jobs(APPENDIX_B)["DivShare"][1][-1]["node_avg"])
@@ -113,7 +129,7 @@ def format_mean(values: tuple[float, ...]) -> str:
 
 
 SETTINGS = {
-    "350 rounds of 0.2875 s, one seed": [APPENDIX_B],
+    "350 rounds of 0.2875 s, seed 1": [APPENDIX_B],
     "150 rounds of 1 s, three seeds": [f"five-algorithms-queues/seed-{n}" for n in (1, 2, 3)],
 }
 
@@ -128,6 +144,9 @@ def test_the_table_of_claims_has_the_results_with_queues() -> None:
     page = read_page("divshare.md")
     over_adpsgd, over_swift, *speedups = measure_lead(APPENDIX_B)
     assert f"{over_adpsgd:.1f} % over AD-PSGD and {over_swift:.1f} % over SWIFT" in page
+    finals = read_final_accuracies()
+    second_gain = 100 * (finals["DivShare"][1] / finals["AD-PSGD"][1] - 1)
+    assert f"{second_gain:.1f} % over AD-PSGD with seed 2" in page
     assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in page
 
 
