@@ -173,12 +173,19 @@ class Run:
 
     def wait_for_first_round(self, nodes: int = 12, arm: str = "*") -> None:
         """Wait until the launcher's copy of every node's log shows a finished round."""
+        self.wait_for_rounds(1, nodes, arm)
 
-        def all_finished_a_round() -> bool:
-            logs = list(self.run_folder.glob(f"{arm}/seed-*/nodes/*.jsonl"))
-            return len(logs) == nodes and all('"event":"round"' in log.read_text() for log in logs)
+    def wait_for_rounds(
+        self, rounds: int, nodes: int = 12, arm: str = "*", timeout_s: float = START_TIMEOUT_S
+    ) -> None:
+        """Wait until the launcher's copy of every node's log shows this many finished rounds."""
 
-        self._await("not all nodes have finished a round", all_finished_a_round)
+        def all_finished() -> bool:
+            logs = self.run_folder.glob(f"{arm}/seed-*/nodes/*.jsonl")
+            counts = [log.read_text().count('"event":"round"') for log in logs]
+            return len(counts) == nodes and min(counts) >= rounds
+
+        self._await(f"not all nodes have finished round {rounds}", all_finished, timeout_s)
 
     def node_events(self, arm: str = "*") -> dict[int, list[dict[str, Any]]]:
         """Return the events in the node logs of ``arm``, by node ID."""

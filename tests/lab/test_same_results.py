@@ -100,7 +100,8 @@ def test_concurrent_runs_on_the_same_hosts_do_not_interfere(lab3: Lab, tmp_path:
     ):
         with ExitStack() as stack:
             for run in (one, other):
-                run.wait_for_first_round(arm="asynchronous")
+                # An earlier pause could interrupt a handshake, which counts as a refused connection.
+                run.wait_for_rounds(100, arm="asynchronous", timeout_s=300)
                 stack.enter_context(pause_node(lab3, run, 1, "asynchronous"))
             assert {run.manifest["state"] for run in (one, other)} == {"running"}
         for run in (one, other):
