@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from decentral import INFINITE_NS
 from decentral.codec import encode
 from decentral.errors import WireError
-from decentral.messages import ANY_TAG, Measurements, MessageInfo, QueueRule, Role, Served, Totals
+from decentral.messages import ANY_TAG, AnswerForm, Measurements, MessageInfo, QueueRule, Role, Served, Totals
 from decentral.node.timekeeper_protocol import (
     AdvanceGrant,
     AdvanceRequest,
@@ -40,12 +40,16 @@ INT64 = st.integers(-(2**63), 2**63 - 1)
 NODE = st.integers(0, N - 1)
 TOTALS = st.builds(Totals, TIME, TIME, TIME, TIME)
 DELAYS = st.tuples(NODE, TIME, TIME, INT64)
-SERVED = st.lists(st.builds(Served, NODE, INT64, INT64, st.booleans(), st.none() | DELAYS), max_size=4)
+FORM = st.none() | st.builds(AnswerForm, INT64, INT64)
+SERVED = st.lists(
+    st.builds(Served, NODE, INT64, INT64, st.booleans(), st.none() | DELAYS, FORM, st.none() | TIME),
+    max_size=4,
+)
 PAIRS = st.lists(st.tuples(NODE, INT64), max_size=5)
 NUMBERS = st.lists(INT64, max_size=8)
 MEASURED = st.builds(Measurements, st.lists(TIME, max_size=5), st.lists(st.tuples(NODE, TOTALS), max_size=3))
 ITEMS = st.lists(st.builds(MessageInfo, NODE, TIME, INT64, INT64, INT64, st.sampled_from(Role)), max_size=5)
-PUTS = st.lists(st.builds(Enqueue, TIME, st.sampled_from(get_args(QueueRule)), ITEMS), max_size=3)
+PUTS = st.lists(st.builds(Enqueue, TIME, st.sampled_from(get_args(QueueRule)), ITEMS, FORM), max_size=3)
 # Give every field a strategy. For a missing field, even one with a default, Hypothesis draws any integer.
 FROM_NODES = st.one_of(
     st.builds(AdvanceRequest, NODE, TIME, PUTS, INT64, TIME, TIME, TIME, TIME),
@@ -66,6 +70,9 @@ FROM_TIMEKEEPER = st.one_of(
         TOTALS,
         st.none() | MEASURED,
         st.none() | st.lists(DELAYS, max_size=5),
+        st.booleans(),
+        NUMBERS.map(tuple),
+        st.lists(st.tuples(NODE, INT64, INT64), max_size=3).map(tuple),
     ),
     st.builds(TransferUpdate, NODE, SERVED, NUMBERS, NUMBERS.map(tuple)),
     st.builds(Stop, NODE, TIME, SERVED, NUMBERS, TOTALS),
