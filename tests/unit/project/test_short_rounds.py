@@ -13,6 +13,7 @@ from tests.support.paths import ROOT
 
 Rows = list[dict[str, str]]
 APPENDIX_B = "study/appendix-b/seed-1"
+SECOND_SEED = "study/appendix-b/seed-2"
 
 
 def read_page(name: str) -> str:
@@ -130,6 +131,7 @@ def format_mean(values: tuple[float, ...]) -> str:
 
 SETTINGS = {
     "350 rounds of 0.2875 s, seed 1": [APPENDIX_B],
+    "350 rounds of 0.2875 s, seed 2": [SECOND_SEED],
     "150 rounds of 1 s, three seeds": [f"five-algorithms-queues/seed-{n}" for n in (1, 2, 3)],
 }
 
@@ -140,14 +142,21 @@ def test_the_lead_of_divshare_matches_the_curves(setting: str) -> None:
     assert f"| {setting} | {' | '.join(map(format_mean, columns))} |" in read_page("divshare.md")
 
 
+def format_range(values: tuple[float, ...]) -> str:
+    return f"{min(values):.1f} to {max(values):.1f}"
+
+
 def test_the_table_of_claims_has_the_results_with_queues() -> None:
     page = read_page("divshare.md")
-    over_adpsgd, over_swift, *speedups = measure_lead(APPENDIX_B)
-    assert f"{over_adpsgd:.1f} % over AD-PSGD and {over_swift:.1f} % over SWIFT" in page
-    finals = read_final_accuracies()
-    second_gain = 100 * (finals["DivShare"][1] / finals["AD-PSGD"][1] - 1)
-    assert f"{second_gain:.1f} % over AD-PSGD with seed 2" in page
-    assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in page
+    leads = [measure_lead(APPENDIX_B), measure_lead(SECOND_SEED)]
+    over_adpsgd, over_swift, early_speedups, late_speedups = zip(*leads, strict=True)
+    assert f"{format_range(over_adpsgd)} % over AD-PSGD and {format_range(over_swift)} % over SWIFT" in page
+    assert f"{format_range(early_speedups + late_speedups)} times" in page
+
+
+def test_the_cost_of_the_slowest_job_is_the_measured_one() -> None:
+    source, _ = read_jobs(SECOND_SEED)["SWIFT"]
+    assert f"took {source['cpu_s'] / 3600:.1f} hours" in read_page("full-length.md")
 
 
 def test_the_cost_of_appendix_b_is_the_measured_one() -> None:
