@@ -12,7 +12,7 @@ from tests.support.curves import CURVES, read_jobs
 from tests.support.paths import ROOT
 
 Rows = list[dict[str, str]]
-APPENDIX_B = "study/appendix-b/seed-1"
+FIRST_SEED = "study/appendix-b/seed-1"
 SECOND_SEED = "study/appendix-b/seed-2"
 
 
@@ -74,7 +74,7 @@ def test_the_table_of_short_rounds_has_every_stored_job() -> None:
     rows = list(list_table_rows())
     assert len(rows) >= 5
     assert [row for row in rows if row not in page] == []
-    jobs = read_jobs(APPENDIX_B)
+    jobs = read_jobs(FIRST_SEED)
     mosaic_rounds, divshare_rounds = (
         jobs[arm][1][-1]["round"] for arm in ("Mosaic K=16, degree 2", "DivShare")
     )
@@ -100,9 +100,25 @@ def test_the_lead_of_mosaic_exceeds_the_differences_between_seeds() -> None:
     assert f"differ by at most {spread:.1f} points" in page
 
 
+def test_swift_differs_less_from_divshare_than_the_seeds_of_divshare_differ() -> None:
+    finals = read_final_accuracies()
+    spread = max(finals["DivShare"]) - min(finals["DivShare"])
+    assert len(finals["SWIFT"]) >= 2
+    for divshare, swift in zip(finals["DivShare"], finals["SWIFT"], strict=False):
+        assert abs(divshare - swift) < spread
+    assert "SWIFT is level with DivShare" in (ROOT / "README.md").read_text(encoding="utf-8")
+
+
+def test_divshare_reaches_60_percent_only_with_the_first_seed() -> None:
+    seeds = read_seeds("appendix-b")["DivShare"]
+    counts = [sum(float(row["node_avg"]) >= 0.6 for row in rows) for rows in seeds]
+    assert counts == [2, 0, 0]
+    assert "only with seed 1, and only in two evaluations" in read_page("full-length.md")
+
+
 def test_the_gain_over_the_authors_code_matches_the_curves() -> None:
     page = read_page("divshare.md")
-    divshare = float(read_jobs(APPENDIX_B)["DivShare"][1][-1]["node_avg"])
+    divshare = float(read_jobs(FIRST_SEED)["DivShare"][1][-1]["node_avg"])
     for arm, (source, rows) in read_jobs("study/authors-code/seed-1").items():
         gain = 100 * (divshare / float(rows[-1]["node_avg"]) - 1)
         assert f"{gain:.0f} % over the authors' {arm.split()[0]}" in page
@@ -130,7 +146,7 @@ def format_mean(values: tuple[float, ...]) -> str:
 
 
 SETTINGS = {
-    "350 rounds of 0.2875 s, seed 1": [APPENDIX_B],
+    "350 rounds of 0.2875 s, seed 1": [FIRST_SEED],
     "350 rounds of 0.2875 s, seed 2": [SECOND_SEED],
     "150 rounds of 1 s, three seeds": [f"five-algorithms-queues/seed-{n}" for n in (1, 2, 3)],
 }
@@ -148,7 +164,7 @@ def format_range(values: tuple[float, ...]) -> str:
 
 def test_the_table_of_claims_has_the_results_with_queues() -> None:
     page = read_page("divshare.md")
-    leads = [measure_lead(APPENDIX_B), measure_lead(SECOND_SEED)]
+    leads = [measure_lead(FIRST_SEED), measure_lead(SECOND_SEED)]
     over_adpsgd, over_swift, early_speedups, late_speedups = zip(*leads, strict=True)
     assert f"{format_range(over_adpsgd)} % over AD-PSGD and {format_range(over_swift)} % over SWIFT" in page
     assert f"{format_range(early_speedups + late_speedups)} times" in page
@@ -161,5 +177,5 @@ def test_the_cost_of_the_slowest_job_is_the_measured_one() -> None:
 
 def test_the_cost_of_appendix_b_is_the_measured_one() -> None:
     recipe = (ROOT / "launch/experiments/divshare/appendix_b.toml").read_text(encoding="utf-8")
-    hours = sum(source["cpu_s"] for source, _ in read_jobs(APPENDIX_B).values()) / 3600
+    hours = sum(source["cpu_s"] for source, _ in read_jobs(FIRST_SEED).values()) / 3600
     assert f"About {hours:.0f} hours of CPU time for 4 jobs" in recipe
